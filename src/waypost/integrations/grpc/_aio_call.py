@@ -19,6 +19,7 @@ from waypost._balance.retries import Wait
 from waypost._calls.loops import AsyncCall
 from waypost.integrations.grpc._call import GrpcCall
 from waypost.integrations.grpc._internals import CONNECTING
+from waypost.integrations.grpc._streams import StreamOrFuture
 from waypost.integrations.grpc._sub_channels import STATE_POLL_S, NamedMethod
 
 _LOCAL_CANCELLATIONS = ("Locally cancelled by application!", "Cancelled upon garbage collection!")
@@ -31,7 +32,8 @@ class AioGrpcCall(GrpcCall, AsyncCall[Any]):
     async def send(self, endpoint: TrackedEndpoint) -> Any:
         """Make one attempt of a unary call. Return gRPC's call object and the response."""
         if channel := self.channel_to_connect(endpoint):
-            await _connects(channel, min(self.connect_s, self.limit_s))
+            # Only the wait matters here. If the connection fails, gRPC's call below reports that.
+            await _fails_to_connect(channel, min(self.connect_s, self.limit_s))
             self.require_connected(channel)
 
         timeout = None if self.limit_s == inf else self.limit_s
@@ -75,7 +77,8 @@ async def run_rpc(
         await route.catch_up()
 
     call = AioGrpcCall(method, route, request, timeout_s, options)
-    while options and call.waits_for_instance:  # Only the option ``wait_for_ready`` waits here.
+    # Only ``wait_for_ready`` waits here, so a call without any option skips the check.
+    while options and call.keep_waiting_for_instance():
         await asyncio.sleep(STATE_POLL_S)
         call.limit_to_time_left()
     return await perform(call)
@@ -83,17 +86,22 @@ async def run_rpc(
 
 async def run_stream(opened: "asyncio.Future[Any]", call: AioGrpcCall) -> None:
     """Open a stream, pass it to ``opened``, and wait until the stream ends."""
+    stream = StreamOrFuture(call)
     grpc_call = None
-    status: tuple[Any, ...] = ()  # The arguments of ``closed``. It has none if the caller gave up.
+    status: tuple[Any, ...] = ()  # The arguments of ``record_end``, or none if the caller gave up
     try:
-        # Choose an instance. Each step is a pause, or the channel of an instance to try.
-        for step in call.candidates():
+        # Choose an instance, which ``stream`` remembers. A step is a pause, or a channel to try.
+        step = stream.first_step()
+        while step is not None:
             if isinstance(step, Wait):
                 await call.route.pause(step)
-            elif await _connects(step, call.connect_wait_s):
+                step = stream.after_wait()
+            elif await _fails_to_connect(step, stream.connect_wait_s):
+                step = stream.after_failed_connection()
+            else:
                 break
 
-        grpc_call = call.open()
+        grpc_call = stream.open()
         opened.set_result(grpc_call)
 
         code = await grpc_call.code()
@@ -104,15 +112,18 @@ async def run_stream(opened: "asyncio.Future[Any]", call: AioGrpcCall) -> None:
     finally:
         if grpc_call is not None:
             grpc_call.cancel()
-        call.closed(*status)
+        stream.record_end(*status)
 
 
-async def _connects(channel: grpc.aio.Channel, timeout_s: float | None) -> bool:
-    """Connect a channel. Return False if that fails, and True if it succeeds or time runs out."""
+async def _fails_to_connect(channel: grpc.aio.Channel, timeout_s: float | None) -> bool:
+    """Wait for a channel to connect, and return True if that fails.
+
+    A timeout is not a failure, because the channel may still connect.
+    """
     state = channel.get_state(try_to_connect=True)
     with suppress(TimeoutError):
         while state in CONNECTING:
             async with asyncio.timeout(timeout_s):
                 await channel.wait_for_state_change(state)
             state = channel.get_state(try_to_connect=True)
-    return state is not grpc.ChannelConnectivity.TRANSIENT_FAILURE
+    return state is grpc.ChannelConnectivity.TRANSIENT_FAILURE

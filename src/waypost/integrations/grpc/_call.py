@@ -6,7 +6,6 @@ errors mean, above all whether a request is *unsent*: no servicer has seen it, s
 """
 
 import re
-from collections.abc import Iterator
 from math import inf
 from time import monotonic
 from typing import Any, Final
@@ -15,22 +14,15 @@ from grpc import StatusCode
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
-from waypost._balance.retries import SHORTEST_S, FailureKind, Return, Wait
-from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
+from waypost._balance.retries import SHORTEST_S, FailureKind
+from waypost._calls.call import CONNECT_S, BalancedCall
 from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
-from waypost._client.consumer.service import StartedCall
 from waypost._protocol.calls.call_target import REJECTED_HEADER, target_of
-from waypost._protocol.reports.tally import is_early
 from waypost.integrations.grpc._internals import is_connecting, is_disconnected
 from waypost.integrations.grpc._sub_channels import NamedMethod
 
-_REFUSAL_S: Final = 0.25
-"""How long a stream waits for its connection if there is no other instance to try.
-
-The wait is long enough to notice a refused connection, and does not block the caller for long.
-"""
 _NOT_CONNECTED: Final = ("failed to connect", "errors resolving")
 """The beginnings of the details with which gRPC reports that it could not connect."""
 
@@ -49,21 +41,20 @@ def _pushback_in(trailers: Any) -> object:
 class GrpcCall(BalancedCall[Any]):
     """One invocation of an RPC method.
 
-    A plain unary call runs in the retry loop of ``_calls.loops``. A stream or a future is returned
-    to the caller before its outcome is known, so the channel drives it in three steps instead:
+    A plain unary call runs in the retry loop of ``_calls.loops``. A stream or a future is driven by
+    a ``StreamOrFuture`` instead.
 
-    1. ``candidates`` tries instances until one can be connected.
-    2. ``open`` starts gRPC's call on that instance.
-    3. ``closed`` records the outcome. It must run even if an earlier step has failed.
+    These attributes come from the base class:
+
+    - ``ends_s`` is the time at which the whole call expires, or infinity.
+    - ``limit_s`` is the timeout of the current attempt.
+    - ``has_others`` says whether the service has more instances than the call has made attempts.
+    - ``is_timed`` says whether an attempt's duration counts as a latency, unlike that of a stream.
     """
 
     is_grpc = True
     _unsent_error: Exception | None = None
     """The latest error whose request is known not to have reached a servicer."""
-    _has_given_up = False
-    """Whether every candidate failed to connect, so the call is opened only to get gRPC's error."""
-    _opened: StartedCall | None = None
-    """The current attempt of a stream or a future."""
 
     def __init__(
         self,
@@ -77,17 +68,23 @@ class GrpcCall(BalancedCall[Any]):
         self.request = request
         self.options = options
         self.needs_tls = method.channel.needs_tls
-        is_unary = method.kind == "unary_unary"
-        self.is_timed = is_unary
+        self.is_stream = method.kind != "unary_unary"
+        self.is_timed = not self.is_stream
 
         timeout_s = inf if timeout_s is None else timeout_s
-        can_resend = is_unary
+        can_resend = not self.is_stream
         super().__init__(method.channel.router, route, "POST", can_resend, timeout_s)
+
+        # gRPC enforces only the timeout of an attempt, so that must not exceed the caller's.
         self.limit_s = min(self.limit_s, max(timeout_s, SHORTEST_S))
+
+        # The server sees the caller's timeout, so the call may be a long poll that is meant to wait
+        # for most of that time. Tell the base class, so that it does not take the wait for a fault.
         self.note_deadline(timeout_s)
-        if not is_unary:
-            # Ignore the setting ``deadline``, with which gRPC would end a stream that is still
-            # flowing. Only the caller's own timeout applies.
+
+        # The base class has also applied the setting ``deadline``, with which gRPC would end a
+        # stream that is still flowing. Only the caller's own timeout applies to a stream.
+        if self.is_stream:
             self.ends_s = self.began_s + timeout_s
 
     def headers(self) -> HeaderItems:
@@ -109,11 +106,10 @@ class GrpcCall(BalancedCall[Any]):
         """The time until the call's deadline, or None if it has no deadline."""
         return None if self.ends_s == inf else max(0, self.ends_s - monotonic())
 
-    @property
-    def waits_for_instance(self) -> bool:
-        """Whether the call has ``wait_for_ready``, and time to wait for a missing instance.
+    def keep_waiting_for_instance(self) -> bool:
+        """Return True if the call has ``wait_for_ready``, lacks an instance and has time left.
 
-        For such a call, reading this property also marks the service as used, so that the client
+        For a call with that option, this method also marks the service as used, so that the client
         does not release the service during a long wait.
         """
         if not self.options.get("wait_for_ready") or self.rpc.channel.is_closed:
@@ -172,13 +168,15 @@ class GrpcCall(BalancedCall[Any]):
             self._unsent_error = error
 
     def classify(self, error: Any) -> Outcome:
-        if not self.is_response(error):
+        """Return the outcome of an attempt that has raised ``error``."""
+        if not self.is_response(error):  # The caller is at fault, as with an invalid argument.
             return "client_error"
         if error is self._unsent_error:
             return "failed_before_sending"
-        return self._outcome_of_status(error.code(), error.details(), error.trailing_metadata())
+        return self.outcome_of_status(error.code(), error.details(), error.trailing_metadata())
 
-    def _outcome_of_status(self, code: StatusCode, details: str | None, trailers: Any) -> Outcome:
+    def outcome_of_status(self, code: StatusCode, details: str | None, trailers: Any) -> Outcome:
+        """Return the outcome of a gRPC status. A channel that the caller closed is no failure."""
         if self.rpc.channel.is_closed and code is not StatusCode.OK:
             return "client_error"
         return outcome_of_grpc_status(code.name, details or "", _pushback_in(trailers))
@@ -187,9 +185,11 @@ class GrpcCall(BalancedCall[Any]):
         return error.code() is StatusCode.DEADLINE_EXCEEDED
 
     def is_response(self, error: Exception) -> bool:
+        """Return True if the error carries a gRPC status, as an ``RpcError`` does."""
         return hasattr(error, "trailing_metadata")
 
     def kind_of(self, error: Any, outcome: Outcome, elapsed_s: float) -> FailureKind:
+        """Return the kind of a failure for the retry rules. A broken connection is a "reset"."""
         kind = super().kind_of(error, outcome, elapsed_s)
         is_unavailable = kind == "status" and error.code() is StatusCode.UNAVAILABLE
         if is_unavailable and _BROKEN.search(error.details() or ""):
@@ -197,91 +197,13 @@ class GrpcCall(BalancedCall[Any]):
         return kind
 
     def is_refusal(self, error: Any) -> bool:
+        """Return True if the instance has refused the connection."""
         return "refused" in (error.details() or "")
 
     def retry_at_s(self, error: Any) -> float | None:
+        """Return the time from which the server invites a retry, or None if it names none."""
         return retry_time_s(_pushback_in(error.trailing_metadata()), monotonic())
 
     def name_of(self, error: Any) -> str:
+        """Return the error's name for reports, such as "UNAVAILABLE" or "ValueError"."""
         return str(error.code().name) if self.is_response(error) else super().name_of(error)
-
-    # Streams and futures
-
-    def candidates(self) -> Iterator[Any]:
-        """Choose the instance for a stream or a future, which cannot be retried once it is open.
-
-        This generator yields a ``Wait`` for which the caller must pause, or a channel that the
-        caller must try to connect. The caller stops iterating at the first channel that does not
-        fail, so resuming after a channel means that its connection has failed. The caller then
-        calls ``open``. It must call ``closed`` in any case.
-        """
-        # A step is an instance to try, a ``Wait``, or a ``Return`` if no more may be tried.
-        step = self.first()
-        started = None
-        while not isinstance(step, Return):
-            if isinstance(step, Wait):
-                yield step
-                step = self.next_step()
-                continue
-
-            started = self.begin(step)
-            self._opened = started
-            if self.rpc.channel.is_closed or self.attempt_options().get("wait_for_ready"):
-                return  # ``open`` reports the closed channel, or gRPC waits for the connection.
-            yield self.rpc.channel.sub_channel(self, step).channel
-
-            # The state of a channel does not distinguish a refusal from other failures.
-            error = self.no_instance("The connection failed.")
-            self._opened = None
-            step = self.after_failure(started, error, "failed_before_sending", "refused")
-
-        if started is None:
-            self.result()  # No instance was found, and this raises the error that says so.
-        else:  # Open the call anyway, because only gRPC's own error has the cause.
-            self._opened = self.begin(started.endpoint)
-            self._has_given_up = True
-
-    @property
-    def connect_wait_s(self) -> float | None:
-        """How long to wait for the channel of a candidate, before the call is opened anyway."""
-        return self.left_s if self.has_others else shorter(self.left_s, _REFUSAL_S)
-
-    def open(self, method: str = "__call__") -> Any:
-        """Start a stream or a future on the instance that ``candidates`` chose."""
-        assert self._opened is not None
-        start = getattr(self.rpc.at(self, self._opened.endpoint), method)
-        call = start(self.request, timeout=self.left_s, **self.options)
-
-        is_stream = not self.is_timed
-        if is_stream and not self._has_given_up:
-            # Forget earlier waits for an instance. That normally happens when a call succeeds, but
-            # a stream may never end with a success.
-            self.route.first_wait_at_s = inf
-            self._opened.service.traffic.open_stream(self._opened, None)
-        return call
-
-    def closed(self, code: StatusCode | None = None, details: str = "", trailers: Any = ()) -> None:
-        """Record the end of a stream or a future. ``code`` is None if the caller ended it."""
-        started = self._opened
-        if started is None:
-            pass  # No attempt is in flight.
-        elif self._has_given_up and code is StatusCode.UNAVAILABLE:
-            self.forget(started)  # ``candidates`` has already recorded the failed connection.
-        elif code is None:
-            self.release(started, "abandoned")
-            self.counts_as_failed = False
-        elif code is StatusCode.DEADLINE_EXCEEDED and self.rpc.kind != "unary_unary":
-            # A deadline is also the usual way to limit a stream that has no end.
-            self.end(started, outcome=None, error_name=code.name)
-            self.counts_as_failed = False
-        else:
-            outcome = self._outcome_of_status(code, details, trailers)
-            status = "" if outcome == "success" else code.name
-            error = "" if outcome in FINAL_OUTCOMES else code.name
-            self.end(started, outcome, status, error)
-
-            # A stream that breaks counts as a failed call only if it breaks soon after its start.
-            is_stream = not self.is_timed
-            is_old_stream = is_stream and not is_early((monotonic() - self.began_s) * 1e9)
-            self.counts_as_failed = outcome not in FINAL_OUTCOMES and not is_old_stream
-        self.finish()

@@ -132,10 +132,14 @@ class CallMeter(LoadMeter):
             if left_s is not None and left_s < _DEADLINE_S_MAX:
                 request.long_poll_until_ns = request.began_ns + int(LONG_POLL_SHARE * left_s * 1e9)
         else:
-            request.respond("", is_timed=False)  # A stream counts as a success until it fails.
+            # A stream counts as a success until it fails. A later ``respond`` replaces this status.
+            request.respond("", is_timed=False)
 
-        # The status is "" for a success, and None if the caller has left. An asyncio server cancels
-        # the method in that case, which skips both assignments below.
+        # ``status`` tells how the method ended:
+        # - "" if it returned.
+        # - ``EXCEPTION`` if it raised.
+        # - None if the caller has left. An asyncio server cancels the method in that case, which
+        #   skips both assignments below.
         status: str | None = None
         try:
             yield
@@ -151,6 +155,7 @@ class CallMeter(LoadMeter):
             if failure:
                 request.respond(failure)
             elif status is not None:
+                # A method on a thread is not canceled, so ask whether its caller is still there.
                 has_caller_left = hasattr(context, "is_active") and not context.is_active()
                 if not has_caller_left:
                     request.respond(status)

@@ -44,38 +44,78 @@ def _copy_outcome(future: "asyncio.Future[Any]", task: "asyncio.Task[Any]") -> N
 class DeferredCall:
     """The call object that a stub returns immediately, before an instance is picked.
 
-    The RPC must start even if nothing awaits it, so the constructor schedules a new task for the
-    next iteration of the event loop. Usually, the caller awaits the object before that. The RPC
-    then runs in the caller's own task, which is about 10% faster.
+    The RPC must start even if nothing awaits it. The object goes through these states:
+
+    1. Scheduled: The constructor has scheduled ``_run_in_new_task`` for the next iteration of the
+       event loop. ``_runner`` is None.
+    2. Running, in one of two ways:
+
+       - In the caller's task, if the caller awaits the object before that iteration. This is the
+         usual case, and is about 10% faster. ``_runner`` is the caller's task.
+       - Otherwise in a new task, which is then ``_runner``.
+
+    3. Done: ``_outcome`` has a result or an error, or is canceled.
 
     Attributes:
         _work: The coroutine that carries out the RPC.
-        _scheduled_start: The pending call of ``_run_in_new_task``, which an early await cancels.
-        _runner: The task that runs ``_work``, or None if it has not started.
         _outcome: The result of ``_work``. For a unary call, that is gRPC's call object and the
             response.
     """
 
     def __init__(
-        self, method: NamedMethod, request: Any, timeout_s: float | None, options: dict[str, Any]
+        self,
+        method: NamedMethod,
+        request: Any,
+        timeout_s: float | None,
+        options: dict[str, Any],
+        perform: Callable[[AioGrpcCall], Awaitable[Any]] = AioGrpcCall.run,
     ) -> None:
+        """Schedule the RPC. ``perform`` carries it out once ``run_rpc`` has found the service."""
         self._deadline_s = None if timeout_s is None else monotonic() + timeout_s
         loop = asyncio.get_running_loop()
-        self._work = run_rpc(method, request, self._deadline_s, options, self._performer())
+        self._work = run_rpc(method, request, self._deadline_s, options, perform)
         self._runner: asyncio.Task[Any] | None = None
         self._outcome: asyncio.Future[Any] = loop.create_future()
         self._scheduled_start = loop.call_soon(self._run_in_new_task)
 
-    def _performer(self) -> Callable[[AioGrpcCall], Awaitable[Any]]:
-        """Return the function that carries out the RPC once ``run_rpc`` has prepared the call."""
-        return AioGrpcCall.run
+    def __await__(self) -> Generator[Any, None, Any]:
+        is_scheduled = self._runner is None and not self._outcome.done()
+        return self._run_in_callers_task() if is_scheduled else self._wait_for_response()
+
+    def _run_in_callers_task(self) -> Generator[Any, None, Any]:
+        """Carry out the RPC in the task that awaits this object, and return the response."""
+        self._scheduled_start.cancel()
+        task = asyncio.current_task()
+        self._runner = task
+        try:
+            outcome = yield from self._work.__await__()
+        except BaseException as error:
+            # ``cancel`` interrupts the RPC by canceling ``_runner``, which is the caller's task
+            # here. Only the RPC was meant to end, so withdraw the request to cancel that task.
+            if self._outcome.cancelled() and task is not None:
+                task.uncancel()
+            _complete(self._outcome, error)
+            raise
+
+        _complete(self._outcome, outcome)
+        _, response = outcome
+        return response
 
     def _run_in_new_task(self) -> None:
-        # A call that the caller drops must be freed, so neither the handle nor the task may refer
-        # to this object. Canceling the handle, which has already fired, clears its reference.
+        # A call that the caller drops must be freed at once. Canceling the handle, although it has
+        # already fired, breaks the cycle self -> handle -> this bound method -> self. The task's
+        # callback does not refer to this object either.
         self._scheduled_start.cancel()
         self._runner = asyncio.create_task(self._work)
         self._runner.add_done_callback(partial(_copy_outcome, self._outcome))
+
+    def _wait_for_response(self) -> Generator[Any, None, Any]:
+        """Return the response of an RPC that runs in another task, or is done."""
+        try:
+            _, response = yield from asyncio.shield(self._outcome)
+            return response
+        finally:
+            self.cancel()  # This has an effect only if the wait was interrupted.
 
     async def _grpc_call(self) -> Any:
         """Wait for gRPC's own call object, and return it."""
@@ -91,35 +131,10 @@ class DeferredCall:
             return getattr(error, getter)()
         except asyncio.CancelledError:
             if not self._outcome.cancelled():
-                raise
+                raise  # The task that waits here was canceled, but the RPC was not.
+            # The RPC was canceled, which gRPC's getters report as a status.
             cancelled = AioRpcError(grpc.StatusCode.CANCELLED, Metadata(), Metadata(), "cancelled")
             return getattr(cancelled, getter)()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        if self._runner is not None or self._outcome.done():  # The RPC has started or ended.
-            try:
-                _, response = yield from asyncio.shield(self._outcome)
-                return response
-            finally:
-                self.cancel()  # This has an effect only if the wait was interrupted.
-
-        # Run the RPC in the caller's task.
-        self._scheduled_start.cancel()
-        task = asyncio.current_task()
-        self._runner = task
-        try:
-            outcome = yield from self._work.__await__()
-        except BaseException as error:
-            # cancel() interrupts the RPC by canceling the task that awaits it. The task itself
-            # should keep running, so undo that cancellation.
-            if self._outcome.cancelled() and task is not None:
-                task.uncancel()
-            _complete(self._outcome, error)
-            raise
-
-        _complete(self._outcome, outcome)
-        _, response = outcome
-        return response
 
     async def initial_metadata(self) -> Any:
         return await self._call_getter("initial_metadata")
@@ -166,25 +181,26 @@ class DeferredCall:
 class DeferredStream(DeferredCall):
     """A streaming call, whose background task runs until the stream ends.
 
-    ``_outcome`` is done only when the stream has ended or could not be opened, so gRPC's own call
-    object arrives through a second future, ``_opened``.
+    A stream never runs in the caller's task. The inherited ``_outcome`` holds no response here. It
+    only tells that the stream has ended, or why it could not be opened. gRPC's own call object
+    arrives earlier, through the future ``_opened``.
     """
 
-    def __init__(self, method: NamedMethod, request: Any, *arguments: Any) -> None:
+    def __init__(
+        self, method: NamedMethod, request: Any, timeout_s: float | None, options: dict[str, Any]
+    ) -> None:
         self._opened: asyncio.Future[Any] = asyncio.Future()
         """gRPC's own call object, once an instance has been picked."""
         # gRPC cancels a call that is garbage collected, unless the call is consuming an iterator of
-        # requests. ``__del__`` does the same.
+        # requests. ``__del__`` does the same. There is no iterator if the method takes a single
+        # request, or if the caller passes none and sends its requests with ``write``.
         self._ends_if_dropped = method.kind == "unary_stream" or request is None
-        super().__init__(method, request, *arguments)
+        super().__init__(method, request, timeout_s, options, partial(run_stream, self._opened))
 
     def __del__(self) -> None:
         if self._ends_if_dropped and self._runner is not None and not self._runner.done():
             with suppress(RuntimeError):  # The event loop may be closed.
                 self._runner.get_loop().call_soon_threadsafe(self._runner.cancel)
-
-    def _performer(self) -> Callable[[AioGrpcCall], Awaitable[Any]]:
-        return partial(run_stream, self._opened)
 
     async def _grpc_call(self) -> Any:
         if not self._opened.done():

@@ -85,11 +85,14 @@ def is_connecting(channel: Any) -> bool:
     return check(_ONLY_READ) in _CORE_CONNECTING
 
 
-def connects(channel: Any, timeout_s: float | None) -> bool:
-    """Connect a blocking channel. Return False if that is known to have failed in time."""
+def fails_to_connect(channel: Any, timeout_s: float | None) -> bool:
+    """Wait for a blocking channel to connect, and return True if that is known to have failed.
+
+    A timeout is not a failure, because the channel may still connect.
+    """
     functions = _state_functions(channel)
     if functions is None:
-        return True
+        return False
 
     check, watch = functions
     ends_s = time.time() + (inf if timeout_s is None else timeout_s)
@@ -97,7 +100,7 @@ def connects(channel: Any, timeout_s: float | None) -> bool:
     while state in _CORE_CONNECTING and time.time() < ends_s:
         watch(state, time.time() + _WATCH_S)
         state = check(_TRY_TO_CONNECT)
-    return bool(state != _CORE_FAILED)
+    return bool(state == _CORE_FAILED)
 
 
 def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:

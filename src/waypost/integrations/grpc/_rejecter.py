@@ -8,7 +8,8 @@ import grpc
 from waypost._lifecycle.target_check import REJECTION, rejected_target
 from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER
 
-_PRODUCT: Final = f"{TARGET_HEADER}/"
+_TARGET_PREFIX: Final = f"{TARGET_HEADER}/"
+"""The text in a user agent that precedes the target of the call."""
 
 
 class Rejecter(grpc.GenericRpcHandler):
@@ -29,12 +30,12 @@ class Rejecter(grpc.GenericRpcHandler):
         """Return a handler that rejects the call, or None if the call must be served."""
         metadata = dict[str, str](handler_call_details.invocation_metadata or ())
         # Waypost's channels add "HEADER/TARGET" to the user agent. Other callers send the header.
-        _, product, rest = metadata.get("user-agent", "").rpartition(_PRODUCT)
-        called = rest.partition(" ")[0] if product else metadata.get(TARGET_HEADER)
+        _, prefix, rest = metadata.get("user-agent", "").rpartition(_TARGET_PREFIX)
+        called = rest.partition(" ")[0] if prefix else metadata.get(TARGET_HEADER)
         if not self.name or not called:
             return None
 
-        target = rejected_target(self.name, called, None)
+        target = rejected_target(self.name, called, local_port=None)  # gRPC does not tell the port.
         if not target:
             return None
 

@@ -1,4 +1,11 @@
-"""Patches gRPC's servers, which are observed between their ``start`` and their ``stop``."""
+"""Patches gRPC's servers, which are observed between their ``start`` and their ``stop``.
+
+The patch keeps its state in attributes of the server:
+
+- ``_waypost_ports`` lists the server's TCP ports.
+- ``_waypost_observed`` is the ``ObservedRun`` that reports the server, from its start to its stop.
+- ``waypost_has_hook`` marks a server that has a service name already. ``add_hook`` sets it.
+"""
 
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -32,6 +39,7 @@ def _add_port(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
 @contextmanager
 def _starting(server: Any, *, is_async: bool) -> Generator[None]:
     """Add the hooks before a server's start, and report its addresses after the start."""
+    # ``automatic`` has the service names from ``waypost run`` or ``waypost.instrument``.
     can_register = bool(automatic) and hasattr(server, "_waypost_ports")
     # ``waypost.grpc.serve`` sets ``waypost_has_hook``, and observes the server by itself.
     if not can_register or hasattr(server, "waypost_has_hook"):
@@ -41,7 +49,7 @@ def _starting(server: Any, *, is_async: bool) -> Generator[None]:
     from waypost.integrations.grpc._server_setup import add_hook, address_of
 
     observed = ObservedRun("grpcio", server, partial(add_hook, is_async=is_async))
-    server._waypost = observed
+    server._waypost_observed = observed
     yield
 
     addresses = [address_of(port) for port in server._waypost_ports]
@@ -61,7 +69,7 @@ async def _start_async(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Non
 
 
 def _stop(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
-    observed = server.__dict__.pop("_waypost", None)
+    observed = server.__dict__.pop("_waypost_observed", None)
     if observed:
         for observer in observed.observers:
             observer.leave(drain=True)
@@ -71,7 +79,7 @@ def _stop(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
 
 async def _stop_async(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     try:
-        observed = server.__dict__.pop("_waypost", None)
+        observed = server.__dict__.pop("_waypost_observed", None)
         if observed:
             await observed.leave(drain=True)
             observed.close()

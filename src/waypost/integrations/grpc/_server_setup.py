@@ -9,11 +9,17 @@ from waypost.integrations.grpc._call_meter import measure_servicers
 from waypost.integrations.grpc._rejecter import Rejecter
 
 STOP_GRACE_S: Final = 2.0
-"""The time for the calls that remain after the drain. The whole stop fits into the usual limits."""
+"""The time for the calls that remain after the drain.
+
+Together with the default drain of 25 s, it fits into the 30 s that Kubernetes allows for a stop.
+"""
 
 
 def add_hook(server: Any, hook: Hook, load: Any = None, *, is_async: bool) -> Any:
-    """Make a server measure and check its calls. ``load`` is its ``LoadInterceptor``, if any."""
+    """Make a server measure its calls, and reject those that were meant for another service.
+
+    ``load`` is the server's ``LoadInterceptor``, if it has one.
+    """
     meter = load._meter if load else measure_servicers(server)  # noqa: SLF001
     if meter:
         hook.meter = meter

@@ -71,10 +71,21 @@ class SubChannel:
 class NamedChannel:
     """A channel to a service. ``api`` is either the ``grpc`` or the ``grpc.aio`` module.
 
+    The name that the user passes is needed in three forms:
+
+    ==================  ===============  ==================  ==========================
+    Argument            ``name``         ``host``            ``_authority``
+    ==================  ===============  ==================  ==========================
+    ``orders``          ``orders``       ``orders/``         ``orders``
+    ``shop/orders``     ``shop/orders``  ``shop/orders/``    ``orders.service.shop.ns``
+    ``orders.waypost``  ``orders``       ``orders.waypost``  ``orders.waypost``
+    ==================  ===============  ==================  ==========================
+
     Attributes:
         name: The name of the service, without a domain such as ".waypost".
         host: The key under which the router finds the service. Its suffix tells the router that it
             cannot be an ordinary host.
+        _authority: The name as a valid host name, which is the default name for TLS.
         subs: The subchannels of the instances.
         method_classes: The class of the callable for each kind of method. A subclass sets it.
     """

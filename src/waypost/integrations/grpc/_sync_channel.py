@@ -21,7 +21,8 @@ from waypost._calls.balancer import Balancer
 from waypost._calls.loops import SyncCall
 from waypost._os.safe_logging import never_raises
 from waypost.integrations.grpc._call import GrpcCall
-from waypost.integrations.grpc._internals import connects, layers_of, replace_inner
+from waypost.integrations.grpc._internals import fails_to_connect, layers_of, replace_inner
+from waypost.integrations.grpc._streams import StreamOrFuture
 from waypost.integrations.grpc._sub_channels import (
     STATE_POLL_S,
     NamedChannel,
@@ -71,8 +72,9 @@ def channel(
 def _instrumented(named: "SyncChannel") -> grpc.Channel:
     """Wrap a channel in the interceptors that a tracer adds to every blocking channel.
 
-    OpenTelemetry and Sentry patch ``grpc.insecure_channel``. Their wrappers hide the connection and
-    turn streams into generators, so they cannot stay on the channels of the instances.
+    OpenTelemetry and Sentry patch ``grpc.insecure_channel`` to return a wrapped channel. Their
+    wrappers hide the connection and turn streams into generators. ``SubChannel`` therefore removes
+    them from each instance's channel, and this function puts them around the service's channel.
     """
     create: Any = grpc.insecure_channel
     is_original = type(create) is FunctionType and create.__globals__["__name__"] == "grpc"
@@ -81,7 +83,7 @@ def _instrumented(named: "SyncChannel") -> grpc.Channel:
         # and the process may still fork.
         return named
 
-    # Create a throwaway channel to get the tracer's wrappers, and put ``named`` in its place.
+    # Create a throwaway channel to get the tracer's wrappers, and let them wrap ``named`` instead.
     *wrappers, throwaway = layers_of(create(named.name))
     throwaway.close()
     if not wrappers:
@@ -150,7 +152,8 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
         if channel := self.channel_to_connect(endpoint):
-            connects(channel, min(self.connect_s, self.limit_s))
+            # Only the wait matters here. If the connection fails, gRPC's call below reports that.
+            fails_to_connect(channel, min(self.connect_s, self.limit_s))
             self.require_connected(channel)
 
         invoke = self.rpc.at(self, endpoint)
@@ -173,16 +176,21 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
 
         ``method`` names the method of gRPC's callable to use: "__call__" or "future".
         """
+        stream = StreamOrFuture(self)
         try:
-            # Choose an instance. Each step is a pause, or the channel of an instance to try.
-            for step in self.candidates():
+            # Choose an instance, which ``stream`` remembers. A step is a pause or a channel to try.
+            step = stream.first_step()
+            while step is not None:
                 if isinstance(step, Wait):
                     self.pause(step)
-                elif connects(step, self.connect_wait_s):
+                    step = stream.after_wait()
+                elif fails_to_connect(step, stream.connect_wait_s):
+                    step = stream.after_failed_connection()
+                else:
                     break
-            call = self.open(method)
+            call = stream.open(method)
         except BaseException as error:
-            self.closed()
+            stream.record_end()
             if isinstance(error, _NoInstanceError):
                 return error  # It acts as a failed call, and raises itself when it is read.
             raise
@@ -192,16 +200,16 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         context = copy_context()
         call_ref = weakref.ref(call)
 
-        def record_end() -> None:
+        def on_end() -> None:
             ended = call_ref()
             if ended is None or ended.cancelled():
-                context.run(self.closed)
+                context.run(stream.record_end)
             else:
                 status = ended.code(), ended.details(), ended.trailing_metadata()
-                context.run(self.closed, *status)
+                context.run(stream.record_end, *status)
 
-        if not call.add_callback(record_end):  # The call has already ended.
-            record_end()
+        if not call.add_callback(on_end):  # The call has already ended.
+            on_end()
         return call
 
 
@@ -276,7 +284,8 @@ class _SyncMethod(NamedMethod):
         route = channel.router.find(channel.host)
         assert route is not None
         call = _SyncGrpcCall(self, route, request, timeout, options)
-        while options and call.waits_for_instance:
+        # Only ``wait_for_ready`` waits here, so a call without any option skips the check.
+        while options and call.keep_waiting_for_instance():
             time.sleep(STATE_POLL_S)
             call.limit_to_time_left()
         return call

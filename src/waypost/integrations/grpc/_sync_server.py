@@ -57,6 +57,8 @@ def serve(
     received_signals: list[int] = []
     is_serving = True
     server.start()
+    # The shutdown restores the signal handlers, drains the instance, closes the observer, and then
+    # stops the server. ``cleanup`` runs the last two steps even after an exception.
     with ExitStack() as cleanup:
         cleanup.callback(lambda: server.stop(stop_grace).wait())
         with _recording_stop_signals(received_signals):
