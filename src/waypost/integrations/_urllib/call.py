@@ -83,7 +83,14 @@ class _Response(HTTPResponse):
 
 
 class _UrllibCall(SyncCall[Any]):
-    """One call to a service. The base class picks the instances, and retries failed attempts."""
+    """One call to a service. The base class picks the instances, and retries failed attempts.
+
+    For each attempt, ``send`` passes a copy of the request to urllib through the ``Open`` function.
+    urllib gets its connection from the copy's ``waypost_connect``, which is ``_connect``.
+
+    ``_timeout_s`` is the caller's own timeout. The base class adds two limits for each attempt:
+    ``connect_s`` for the connection, and ``limit_s`` for the start of the response.
+    """
 
     status_field = "status"
 
@@ -155,7 +162,10 @@ class _UrllibCall(SyncCall[Any]):
         timeout: float | None,
         **options: Any,
     ) -> Any:
-        """Return an open connection whose socket goes to the instance."""
+        """Return an open connection whose socket goes to the instance.
+
+        urllib passes ``host``, ``options`` and the ``timeout`` that ``send`` set on the request.
+        """
 
         def open_socket(_address: object, *arguments: Any) -> socket.socket:
             return socket.create_connection((destination.host, destination.port), *arguments)

@@ -1,7 +1,14 @@
 """Patches the method with which all HTTP and HTTPS handlers of ``urllib.request`` send.
 
 A request to a service becomes one or more *attempts*, each of which is a copy of the request for
-one instance. An attempt has the attribute ``waypost_connect``, which connects to that instance.
+one instance. The calls run in this order:
+
+1. The patched ``do_open`` passes a request for a service to ``balance``.
+2. ``balance`` runs ``open_by_name``, which picks the instances and creates the attempts.
+3. ``send_attempt`` sends each attempt with the original ``do_open``.
+
+If an instance requires TLS although the URL has "http", the attempt takes a detour before step 3.
+It goes to an HTTPS handler, which calls the patched ``do_open`` again.
 """
 
 from functools import partial, wraps
@@ -11,37 +18,39 @@ from waypost.integrations._client_patches import balancer_for, is_service
 
 
 def install(module: Any, registry: Any) -> None:
+    """Patch ``module``, which is ``urllib.request``."""
     plain_open = module.AbstractHTTPHandler.do_open
     plain_bypass = module.proxy_bypass
 
-    def by_name(handler: Any, http_class: Any, request: Any, options: dict[str, Any]) -> Any:
-        """Send an attempt to its instance, or balance any other request to a service."""
+    @wraps(plain_open)
+    def do_open(self: Any, http_class: Any, req: Any, **options: Any) -> Any:
+        # With a tunnel, ``req.host`` is the proxy through which the request goes to another host.
+        if not is_service(req.host) or req._tunnel_host:
+            return plain_open(self, http_class, req, **options)
+
+        is_attempt = getattr(req, "waypost_connect", None) is not None
+        if is_attempt:
+            return send_attempt(self, http_class, req, options)
+        return balance(self, http_class, req, options)
+
+    def balance(handler: Any, http_class: Any, request: Any, options: dict[str, Any]) -> Any:
+        """Send a request to the instances of its service, and return the response."""
         from waypost._calls.balancer import router_of
         from waypost.integrations._urllib.call import open_by_name
 
-        connect = getattr(request, "waypost_connect", None)
-        if connect:  # The request is an attempt.
-            return plain_open(handler, partial(connect, http_class), request, **options)
-
         def send(attempt: Any, uses_tls: bool) -> Any:
-            if uses_tls == (request.type == "https"):
-                return by_name(handler, http_class, attempt, options)
-
-            # The URL has "http", but the instance requires TLS. Only the opener's HTTPS handlers
-            # have the TLS settings, so let one of them send the attempt.
-            for https_handler in handler.parent.handle_open.get("https", ()):
-                response = https_handler.https_open(attempt)
-                if response is not None:
-                    return response
-            raise module.URLError("The instance requires TLS. Add an HTTPSHandler to the opener.")
+            # An "https" URL always uses TLS, so only an "http" URL can have the wrong handler.
+            if uses_tls and request.type != "https":
+                return _send_with_https_handler(module, handler.parent, attempt)
+            return send_attempt(handler, http_class, attempt, options)
 
         return open_by_name(router_of(balancer_for(registry)), request, send)
 
-    @wraps(plain_open)
-    def do_open(self: Any, http_class: Any, req: Any, **options: Any) -> Any:
-        if is_service(req.host) and not req._tunnel_host:
-            return by_name(self, http_class, req, options)
-        return plain_open(self, http_class, req, **options)
+    def send_attempt(handler: Any, http_class: Any, attempt: Any, options: dict[str, Any]) -> Any:
+        """Send an attempt to its instance, to which its ``waypost_connect`` connects."""
+        # urllib only calls the connection class that it is given, so a function can replace it.
+        connect = partial(attempt.waypost_connect, http_class)
+        return plain_open(handler, connect, attempt, **options)
 
     @wraps(plain_bypass)
     def proxy_bypass(host: str, *arguments: Any, **options: Any) -> Any:
@@ -50,3 +59,12 @@ def install(module: Any, registry: Any) -> None:
 
     module.AbstractHTTPHandler.do_open = do_open
     module.proxy_bypass = proxy_bypass
+
+
+def _send_with_https_handler(module: Any, opener: Any, attempt: Any) -> Any:
+    """Send an attempt through an HTTPS handler, because only those have the TLS settings."""
+    for https_handler in opener.handle_open.get("https", ()):
+        response = https_handler.https_open(attempt)
+        if response is not None:
+            return response
+    raise module.URLError("The instance requires TLS. Add an HTTPSHandler to the opener.")

@@ -7,11 +7,9 @@ attempt's instance instead of the host in the URL.
 
 import asyncio
 import copy
-import sys
 from collections.abc import Awaitable
 from contextlib import suppress
-from contextvars import ContextVar
-from functools import cache, partial
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final
@@ -26,7 +24,6 @@ from waypost._calls.balancer import (
     CallRouter,
     router_of,
 )
-from waypost._calls.call import shorter
 from waypost._calls.loops import AsyncCall
 from waypost._calls.open_body import OpenBody
 from waypost._calls.open_websocket import is_websocket
@@ -38,7 +35,8 @@ from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.aiohttp._connections import Attempt, Connector
-from waypost.integrations.aiohttp._internals import call_identity, total_timeout
+from waypost.integrations.aiohttp._repeats import last_failure, prevent_repeat, raise_if_repeat
+from waypost.integrations.aiohttp._responses import end_attempt, read_ahead, set_location
 from waypost.integrations.aiohttp._websockets import follow_websocket
 
 _UNSENT_ERRORS: Final = (
@@ -47,14 +45,6 @@ _UNSENT_ERRORS: Final = (
     aiohttp.ServerFingerprintMismatch,
 )
 _WHOLE_BODIES: Final = (bytes, aiohttp.BytesPayload)
-_failed: Final[ContextVar[tuple[ClientRequest, Exception] | None]] = ContextVar(
-    "failed", default=None
-)
-"""The task's last request and its connection error, if aiohttp must not repeat the request.
-
-aiohttp repeats an idempotent request after such an error. That would exceed ``max_attempts``, or
-send a used-up generator as an empty body, so the middleware raises the error again instead.
-"""
 
 
 def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
@@ -90,31 +80,29 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
                 async with asyncio.timeout(total_s / 2 if total_s else None):
                     await route.catch_up()
 
-        failed = _failed.get()
-        if failed is not None:
-            _failed.set(None)
-            earlier, earlier_error = failed
-            # A new request object for the same call is aiohttp's repetition. See ``_failed``.
-            if request is not earlier and call_identity(request) is call_identity(earlier):
-                raise earlier_error
+        # aiohttp repeats a request after a connection error, but a call makes its own retries.
+        # ``prevent_repeat`` below remembers the error, so that the repetition fails here at once.
+        failure = last_failure.get()
+        if failure is not None:
+            raise_if_repeat(request, failure)
 
         call = _AiohttpCall(router, route, request, handler)
         try:
             return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             if request.method in IDEMPOTENT_METHODS and call.tried:
-                if call_identity(request) is None:
-                    # A repetition could not be recognized. Prevent it by raising the base class of
-                    # these errors, after which aiohttp does not repeat a request.
-                    raise aiohttp.ClientConnectionError(str(error)) from error
-                _failed.set((request, error))
+                prevent_repeat(request, error)
             raise
 
     return middleware
 
 
 class _AiohttpCall(AsyncCall[ClientResponse]):
-    """One call to a service. The base class picks the instances, and retries failed attempts."""
+    """One call to a service. The base class picks the instances, and retries failed attempts.
+
+    The base class also keeps the time limits: ``ends_s`` is the time at which the whole call
+    expires, and ``limit_s`` is how long the current attempt may wait for its response to start.
+    """
 
     status_field = "status"
 
@@ -130,10 +118,10 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         # Wrap the session's connector once. After that, its ``connect`` is a method of the wrapper.
         wrapper = getattr(connector.connect, "__self__", None) if connector else None
         if type(wrapper) is not Connector:
-            wrapper = Connector(connector)
-        self._pools = wrapper.pools
+            wrapper = Connector.install(connector)
+        self._connection_groups = wrapper.groups
 
-        if request.proxy is not None:
+        if request.proxy is not None:  # Instances are always called directly.
             request.update_proxy(None, None, None)
         self._tls_name = request.server_hostname
         self.needs_tls = url.scheme in TLS_SCHEMES
@@ -158,7 +146,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         request: Any = self._request
         url = self._url
         service = self.route.service
-        pool = self._pools.of(
+        group = self._connection_groups.of(
             service,
             endpoint,
             url.raw_host or "",
@@ -166,21 +154,17 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             self.needs_tls,
             self.settings.server_name,
         )
-        destination = pool.destination
+        destination = group.destination
 
         # A retry needs a copy of the request, because an earlier attempt may still be closing. So
         # does an instance that expects another ``Host`` (it is "renamed"), because a middleware
         # may send the original request again.
         if len(self.tried) > 1 or destination.is_renamed:
-            request = copy.copy(request)
-            request.url = url
-            request.server_hostname = self._tls_name
-            request.headers = request.headers.copy()
-            if destination.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
-                request.headers["Host"] = destination.authority
-        request.headers[TARGET_HEADER] = pool.target
+            request = self._copy_request(destination)
+        request.headers[TARGET_HEADER] = group.target
 
-        attempt = Attempt(self, endpoint, url, pool)
+        # ``Connector.connect`` finds the attempt on the request, and sets its ``connection_state``.
+        attempt = Attempt(self, endpoint, url, group)
         request.waypost_attempt = attempt
         try:
             sending = self._handler(request)
@@ -188,28 +172,40 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
                 sending = self._await_within_limit(sending, attempt)
             response = await sending
         except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
-            # Remember a server that closes its connections after chunked responses.
-            if attempt.use is not None and attempt.use.chunked_type is not None:
-                pool.reuse.note_closed()
+            _note_lost_connection(attempt)
             raise
         finally:
             request.waypost_attempt = None
 
         # Record the facts that decide whether the next request may reuse this connection.
         headers = response.headers
-        use = attempt.use
-        if use is not None:
-            use.responded_s = monotonic()
-            is_chunked = hdrs.TRANSFER_ENCODING in headers
-            use.chunked_type = headers.get(hdrs.CONTENT_TYPE, "") if is_chunked else None
+        state = attempt.connection_state
+        if state is not None:
+            state.responded_s = monotonic()
+            state.was_chunked = hdrs.TRANSFER_ENCODING in headers
+            if state.was_chunked:
+                state.chunked_content_type = headers.get(hdrs.CONTENT_TYPE, "")
 
         location = headers.get(hdrs.LOCATION)
         if location:
             self._restore_location(response, location, destination)
 
         if self.is_idempotent and not response.content.is_eof():
-            await _read_ahead(response)
+            await read_ahead(response)
         return response
+
+    def _copy_request(self, destination: Destination) -> ClientRequest:
+        """Return a copy of the caller's request, with the ``Host`` that the instance expects."""
+        request = copy.copy(self._request)
+        request.url = self._url
+        request.server_hostname = self._tls_name
+        request.headers = request.headers.copy()
+
+        # Replace only a ``Host`` that aiohttp has derived from the URL, not the caller's own.
+        url = self._url
+        if destination.is_renamed and request.headers.get("Host") == url.host_port_subcomponent:
+            request.headers["Host"] = destination.authority
+        return request
 
     def _restore_location(
         self, response: ClientResponse, location: str, destination: Destination
@@ -220,7 +216,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         if self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
             location = with_scheme(location, self._url.raw_host or "", "https")
         if location != response.headers[hdrs.LOCATION]:
-            _set_location(response, location)
+            set_location(response, location)
 
     async def _await_within_limit(
         self, sending: Awaitable[ClientResponse], attempt: Attempt
@@ -228,10 +224,11 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         """Await a response within the attempt's time limit.
 
         A request may wait in the connector's queue, which must not count as a slow instance. The
-        timer therefore starts with the call's deadline, and ``Connector.connect`` sets it to the
-        attempt's limit once there is a connection.
+        timer therefore starts with the call's deadline. Once there is a connection, the connector
+        calls ``Attempt.restart_timer``, which sets it to the attempt's limit.
         """
-        limit = asyncio.timeout(shorter(None, self.ends_s - monotonic()))
+        left_s = None if self.ends_s == inf else self.ends_s - monotonic()
+        limit = asyncio.timeout(left_s)
         attempt.timer = limit
         try:
             async with limit:
@@ -239,7 +236,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         except TimeoutError:
             if not limit.expired():
                 raise
-            is_unsent = attempt.has_dialed and attempt.use is None
+            # A request is certainly unsent while it is queued or connecting. If it has not asked
+            # for a connection to the instance, a later middleware may have sent it elsewhere.
+            is_unsent = attempt.has_requested_connection and attempt.connection_state is None
             kind = aiohttp.ConnectionTimeoutError if is_unsent else aiohttp.SocketTimeoutError
             raise kind(f"The instance did not respond within {self.limit_s:.3g} s.") from None
 
@@ -247,10 +246,12 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         response.close()
 
     def classify(self, error: Exception) -> Outcome:
+        """Return a failed attempt's outcome, and end the call if its total timeout has expired."""
         if isinstance(error, _UNSENT_ERRORS):
             return "failed_before_sending"
         if isinstance(error, TimeoutError) and not isinstance(error, aiohttp.ServerTimeoutError):
-            self.ends_s = 0  # The session's total timeout has expired, so don't retry.
+            # A plain ``TimeoutError`` is aiohttp's total timeout, which leaves no time for a retry.
+            self.ends_s = 0
         is_failure = isinstance(error, aiohttp.ClientError | OSError)
         return "failed_after_sending" if is_failure else "client_error"
 
@@ -270,70 +271,15 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         if response.status == 101:
             response.connection.add_callback(body.close)
         else:
-            response.connection.add_callback(partial(_end_attempt, response.content, body))
+            response.connection.add_callback(partial(end_attempt, response.content, body))
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))
 
 
-def _end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
-    """End an attempt whose response has released its connection."""
-    error = content.exception()
-    if content.is_eof():
-        body.complete()  # The whole duration counts as the response time.
-        return
-
-    # aiohttp sets a plain ClientConnectionError when the caller closes the response. Any other
-    # error means that the body broke.
-    if error is not None and type(error) is not aiohttp.ClientConnectionError:
-        body.fail(error)
-        return
-
-    # The caller has closed the response early. The exception that it is handling tells why.
-    cause = sys.exception()
-    if not isinstance(cause, asyncio.CancelledError | TimeoutError):
-        body.close()  # It needs no more of the body.
-    elif isinstance(cause, TimeoutError) or not content.total_bytes:
-        body.fail(asyncio.CancelledError())  # It has given up waiting.
-    else:
-        body.complete()  # It may merely have stopped a stream that was still flowing.
-
-
-def _set_location(response: Any, location: str) -> None:
-    """Replace the ``Location`` header, although aiohttp makes a response's headers read-only."""
-    read_only = response.headers.__class__
-    headers = response.headers.copy()
-    headers["Location"] = location
-    response.__class__ = _with_writable_headers(response.__class__)
-    response.headers = read_only(headers)
-
-
-@cache
-def _with_writable_headers(kind: type) -> type:
-    """Return a subclass of a response class in which ``headers`` is an ordinary attribute."""
-    return type(kind.__name__, (kind,), {"headers": None})
-
-
-async def _read_ahead(response: ClientResponse) -> None:
-    """Wait for the complete response body, if the body fits in the read buffer.
-
-    This detects a truncated response while the request can still be retried.
-    """
-    body = response.content
-    length = response.content_length
-    buffer_bytes, _ = body.get_read_buffer_limits()
-    if length is None or length > buffer_bytes or "Content-Encoding" in response.headers:
-        return
-    timeout = total_timeout(response)
-    if timeout is None:
-        return
-
-    try:
-        error = body.exception()
-        if error is not None:
-            raise error
-        with timeout:  # Unlike read(), wait_eof() ignores the session's total timeout.
-            await body.wait_eof()
-    except BaseException:
-        response.close()
-        raise
+def _note_lost_connection(attempt: Attempt) -> None:
+    """Remember a server that seems to close its connections after chunked responses."""
+    # This attempt has had no response, so the state describes the connection's previous one.
+    state = attempt.connection_state
+    if state is not None and state.was_chunked:
+        attempt.group.reuse.note_closed()

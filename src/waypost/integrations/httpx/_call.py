@@ -40,11 +40,13 @@ _TIMEOUT_PHASES: Final = ("connect", "read", "write", "pool")
 
 
 class TransportState(msgspec.Struct, frozen=True):
-    """The state that a transport shares with the calls that it makes."""
+    """The state that the client's transport shares with the calls that it makes."""
 
     library: HttpxLibrary
+    """The httpx or httpx2 module, together with Waypost's subclasses of its types."""
     router: CallRouter
     pools: InstancePools[Any]
+    """An ``InstanceTransport`` for each instance, which holds the connections to it."""
 
 
 def classify_httpx_error(library: Any, error: Exception) -> Outcome:
@@ -67,21 +69,29 @@ def timeouts_of_attempt(
 
 
 class _HttpxCall(BalancedCall[Any]):
-    """The part of a call that is the same for blocking and async clients."""
+    """The part of a call that is the same for blocking and async clients.
+
+    Attributes:
+        module: The library that has made the request, httpx or httpx2.
+        timeouts: The caller's own timeouts, by phase.
+        limit_s: The base class's time limit for the current attempt, until the response headers.
+        checks_age: Whether the base class wants to avoid long-idle connections, which the server
+            may be closing. It does so for some calls that cannot be retried.
+    """
 
     status_field = "status_code"
 
-    def __init__(self, transport: TransportState, route: Route, request: Any) -> None:
-        self.transport = transport
+    def __init__(self, shared: TransportState, route: Route, request: Any) -> None:
+        self.shared = shared
         self.request = request
-        self.library = transport.library.module
+        self.module = shared.library.module
 
         self.needs_tls = request.url.scheme in TLS_SCHEMES
         self.timeouts: dict[str, float | None] = request.extensions.get("timeout") or {}
         self.read_timeout_s = self.timeouts.get("read")
         timeout_s = timeout_of_call(self.timeouts.get("connect"), self.read_timeout_s)
-        can_resend = isinstance(request.stream, self.library.ByteStream)
-        super().__init__(transport.router, route, request.method, can_resend, timeout_s)
+        can_resend = isinstance(request.stream, self.module.ByteStream)
+        super().__init__(shared.router, route, request.method, can_resend, timeout_s)
 
     def headers(self) -> HeaderItems:
         return cast("HeaderItems", self.request.headers.raw)
@@ -93,24 +103,25 @@ class _HttpxCall(BalancedCall[Any]):
         return b"".join(self.request.stream) if self.can_resend else None
 
     def is_pool_full(self, error: Exception) -> bool:
-        return isinstance(error, self.library.PoolTimeout)
+        return isinstance(error, self.module.PoolTimeout)
 
     def classify(self, error: Exception) -> Outcome:
         with suppress(AttributeError, RuntimeError):  # A transport's own errors have no request.
-            # An error for another request comes from a call that this request's body has made.
+            # The body may be a generator that makes a request of its own. An error of that other
+            # request is not the fault of this call's instance.
             if cast("Any", error).request is not self.request:
                 return "client_error"
-        return classify_httpx_error(self.library, error)
+        return classify_httpx_error(self.module, error)
 
     def is_timeout(self, error: Exception) -> bool:
-        return isinstance(error, self.library.TimeoutException)
+        return isinstance(error, self.module.TimeoutException)
 
     def has_open_body(self, response: Any) -> bool:
-        return type(response.stream) is not self.library.ByteStream
+        return type(response.stream) is not self.module.ByteStream
 
     def follow(self, response: Any, body: OpenBody) -> None:
         """Make a streamed response or a WebSocket report its reads and its end to ``body``."""
-        response.stream = self.transport.library.body_class(response.stream, body)
+        response.stream = self.shared.library.body_class(response.stream, body)
         extensions = response.extensions
         if is_websocket(response.status_code, response.headers) and "network_stream" in extensions:
             stream_class = AsyncNetworkStream if isinstance(self, AsyncCall) else SyncNetworkStream
@@ -119,56 +130,69 @@ class _HttpxCall(BalancedCall[Any]):
             )
 
     def no_instance(self, why: str) -> Exception:
-        error: Exception = self.library.ConnectError(why, request=self.request)
+        error: Exception = self.module.ConnectError(why, request=self.request)
         return error
 
-    def prepare_attempt(self, endpoint: TrackedEndpoint) -> tuple[Any, Any]:
-        """Return the instance's transport (its pool) and a copy of the request to send there."""
+    def prepare_attempt(self, endpoint: TrackedEndpoint) -> tuple[InstanceTransport, Any]:
+        """Return the instance's transport, and a copy of the request to send through it."""
         request = self.request
         service = self.route.service
-        url = self.request.url
-        pool = self.transport.pools.of(
+        url = request.url
+        transport = self.shared.pools.of(
             service, endpoint, url.host, url.port, self.needs_tls, self.settings.server_name
         )
-
+        destination = transport.destination
         timeout = timeouts_of_attempt(self.timeouts, self)
-        # Copy the attributes, because the constructors would parse the URL and the headers again.
-        outgoing: Any = object.__new__(self.library.Request)
+
+        # Make a shallow copy. The constructor would parse the URL and the headers again.
+        outgoing: Any = object.__new__(self.module.Request)
         outgoing.__dict__.update(request.__dict__)
 
-        # The URL changes only if the instance needs another scheme, or if the pool cannot redirect
-        # the connection and needs the instance's address in the URL.
-        destination = pool.destination
-        if destination.uses_tls != self.needs_tls or pool.url_parts:
-            scheme = b"https" if destination.uses_tls else url.raw_scheme
-            parts = {"raw_scheme": scheme, "raw_host": url.raw_host, "port": url.port}
-            outgoing.url = object.__new__(self.transport.library.url_class)
-            outgoing.url.__dict__ = url.__dict__ | parts | pool.url_parts
+        # The URL normally keeps the service name, because the transport knows where to connect.
+        if destination.uses_tls != self.needs_tls or transport.needs_address_in_url:
+            outgoing.url = self._url_for(transport)
 
         # Replace an empty body, as of a GET, with a stream that is faster to send.
         if self.method in SAFE_METHODS and self.can_resend and not any(request.stream):
-            outgoing.stream = self.transport.library.no_body
+            outgoing.stream = self.shared.library.no_body
 
-        headers = self.library.Headers(request.headers)
-        outgoing.headers = headers
-        headers[TARGET_HEADER] = pool.target
-        # If the instance must be addressed by another name, replace the ``Host`` that the library
-        # has derived from the URL. A ``Host`` that the caller has chosen stays.
+        # Tell the server which instance is meant. A "renamed" instance also expects another name in
+        # ``Host``. That header is replaced only if the library has derived it from the URL.
+        headers = self.module.Headers(request.headers)
+        headers[TARGET_HEADER] = transport.target
         if destination.is_renamed and headers.get("host") == url.netloc.decode():
             headers["host"] = destination.authority
+        outgoing.headers = headers
 
         outgoing.extensions = {
             "sni_hostname": destination.name,
             **request.extensions,
             "timeout": timeout,
         }
-        return pool, outgoing
+        return transport, outgoing
 
-    def restore_name_in_location(self, pool: InstanceTransport, response: Any) -> None:
+    def _url_for(self, transport: InstanceTransport) -> Any:
+        """Return a copy of the request's URL with the scheme and address that a transport needs."""
+        url = self.request.url
+        destination = transport.destination
+        # Parsing a new URL would be slow. Copy it into a subclass whose parts can be assigned.
+        copied = object.__new__(self.shared.library.url_class)
+        copied.__dict__.update(url.__dict__)
+
+        copied.raw_scheme = b"https" if destination.uses_tls else url.raw_scheme
+        if transport.needs_address_in_url:
+            copied.raw_host = destination.host.encode()
+            copied.port = destination.port
+        else:
+            copied.raw_host = url.raw_host
+            copied.port = url.port
+        return copied
+
+    def restore_name_in_location(self, transport: InstanceTransport, response: Any) -> None:
         """Replace the instance's name in a ``Location`` header with the name that was called."""
         if location := response.headers.get("location"):
             url = str(self.request.url)
-            response.headers["location"] = as_called(location, pool.destination, url)
+            response.headers["location"] = as_called(location, transport.destination, url)
 
     def should_read_ahead(self, response: Any) -> bool:
         """Return True if the body must be read now, so that a truncated one can be retried."""
@@ -182,21 +206,24 @@ class _HttpxCall(BalancedCall[Any]):
 
 class SyncHttpxCall(_HttpxCall, SyncCall[Any]):
     def send(self, endpoint: TrackedEndpoint) -> Any:
-        pool, outgoing = self.prepare_attempt(endpoint)
-        response = pool.handle_request(outgoing, endpoint if self.checks_age else None)
-        # The attempt's limit ends with the headers. The body has the caller's own read timeout.
+        transport, outgoing = self.prepare_attempt(endpoint)
+        endpoint_for_age_check = endpoint if self.checks_age else None
+        response = transport.handle_request(outgoing, endpoint_for_age_check)
+
+        # The attempt's limit ends with the headers. The library reads this dictionary again when it
+        # starts on the body, so put the caller's own read timeout back.
         outgoing.extensions["timeout"]["read"] = self.read_timeout_s
 
-        if pool.destination.is_renamed:
-            self.restore_name_in_location(pool, response)
+        if transport.destination.is_renamed:
+            self.restore_name_in_location(transport, response)
 
         if not self.should_read_ahead(response):
-            pool.watch(response)
+            transport.watch(response)  # After a chunked body, see if the connection is reusable.
             return response
 
         stream = response.stream
         try:
-            response.stream = self.library.ByteStream(b"".join(stream))
+            response.stream = self.module.ByteStream(b"".join(stream))
         finally:
             stream.close()
         return response
@@ -207,23 +234,27 @@ class SyncHttpxCall(_HttpxCall, SyncCall[Any]):
 
 class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
     async def send(self, endpoint: TrackedEndpoint) -> Any:
-        pool, outgoing = self.prepare_attempt(endpoint)
-        if pool.needs_lookup:
+        transport, outgoing = self.prepare_attempt(endpoint)
+        if transport.needs_lookup:
+            # The transport resolves the instance's DNS name itself, within this time limit.
             lookup_limit_s.set(shorter(self.timeouts.get("connect"), self.limit_s))
-        response = await pool.handle_async_request(outgoing, endpoint if self.checks_age else None)
-        # The attempt's limit ends with the headers. The body has the caller's own read timeout.
+        endpoint_for_age_check = endpoint if self.checks_age else None
+        response = await transport.handle_async_request(outgoing, endpoint_for_age_check)
+
+        # The attempt's limit ends with the headers. The library reads this dictionary again when it
+        # starts on the body, so put the caller's own read timeout back.
         outgoing.extensions["timeout"]["read"] = self.read_timeout_s
 
-        if pool.destination.is_renamed:
-            self.restore_name_in_location(pool, response)
+        if transport.destination.is_renamed:
+            self.restore_name_in_location(transport, response)
 
         if not self.should_read_ahead(response):
-            pool.watch(response)
+            transport.watch(response)  # After a chunked body, see if the connection is reusable.
             return response
 
         stream = response.stream
         try:
-            response.stream = self.library.ByteStream(b"".join([chunk async for chunk in stream]))
+            response.stream = self.module.ByteStream(b"".join([chunk async for chunk in stream]))
         finally:
             await stream.aclose()
         return response

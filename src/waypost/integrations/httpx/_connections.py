@@ -57,8 +57,8 @@ class InstanceTransport:
 
     Attributes:
         destination: The instance's address and name.
-        url_parts: The host and port to put into each request's URL. This fallback is empty unless
-            the network backend could not be replaced.
+        needs_address_in_url: Whether each request's URL must have the instance's host and port.
+            That is the fallback if the network backend could not be replaced.
         target: The value of the header that tells the server which instance a request is meant for.
         needs_lookup: Whether the instance's host is a DNS name instead of an IP address.
         reuse: What is known about the server's handling of idle connections.
@@ -88,9 +88,8 @@ class InstanceTransport:
                 backend = _ResolvingBackend(backend, httpcore)
             return _RedirectedBackend(backend, host, port)
 
-        self.url_parts: dict[str, object] = {}
-        if not wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND):
-            self.url_parts = {"raw_host": host.encode(), "port": port}
+        is_wrapped = wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND)
+        self.needs_address_in_url = not is_wrapped
 
     def handle_request(self, request: Any, age_checked: TrackedEndpoint | None) -> Any:
         """Send a request. Pass the instance as ``age_checked`` to avoid long-idle connections."""

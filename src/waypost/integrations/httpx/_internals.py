@@ -33,7 +33,11 @@ def wrap_network_backend(
 
 
 def proxy_transport(module: Any, client: Any, url: Any) -> Any:
-    """Return the transport of the proxy that ``client`` uses for a URL, or None if it uses none."""
+    """Return the transport of the proxy that ``client`` uses for a URL, or None if it uses none.
+
+    If the library's private attributes have changed, return a stand-in for a transport, which sends
+    each request through ``client`` itself.
+    """
     try:
         find = client._transport_for_url
         direct = client._transport
@@ -45,7 +49,7 @@ def proxy_transport(module: Any, client: Any, url: Any) -> Any:
             "retries and socket_options",
         )
         # A direct connection could bypass a proxy, so let the client choose. The caller's own
-        # client has already applied the credentials.
+        # client has already applied the credentials, so pass an ``Auth`` that adds none.
         send = partial(client.send, stream=True, auth=module.Auth())
         return SimpleNamespace(handle_request=send, handle_async_request=send)
     transport = find(url)

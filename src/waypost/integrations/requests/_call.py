@@ -16,7 +16,7 @@ from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.urllib3._call import Urllib3Call
-from waypost.integrations.urllib3._connections import InstanceManager
+from waypost.integrations.urllib3._instance_manager import InstanceManager
 from waypost.integrations.urllib3._retry import run_with_retry
 
 

@@ -18,12 +18,7 @@ from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._protocol.calls.call_target import target_of
 from waypost.integrations.urllib3 import _body
-from waypost.integrations.urllib3._connections import (
-    Attempt,
-    current_attempt,
-    is_unsent,
-    mark_unsent,
-)
+from waypost.integrations.urllib3._attempt import Attempt, current_attempt, is_unsent, mark_unsent
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
 """The types of request bodies that can be sent again, unlike a file or a generator."""

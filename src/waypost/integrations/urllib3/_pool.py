@@ -71,7 +71,7 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
     def __init__(
         self, pool: NamedPool, method: str, url: str, timeout: object, options: dict[str, Any]
     ) -> None:
-        self._pool = pool
+        self._service_pool = pool
         self._options = options
         self.needs_tls = pool.scheme == "https"
         super().__init__(
@@ -79,15 +79,21 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         )
 
     def send(self, endpoint: TrackedEndpoint) -> BaseHTTPResponse:
-        named = self._pool
+        service_pool = self._service_pool
         service = self.route.service
         options = self._options
-        manager = named.instance_pools.of(
-            service, endpoint, named.host, named.port, self.needs_tls, self.settings.server_name
+        # Each instance has a ``PoolManager``, which provides the pool with its connections.
+        manager = service_pool.instance_pools.of(
+            service,
+            endpoint,
+            service_pool.host,
+            service_pool.port,
+            self.needs_tls,
+            self.settings.server_name,
         )
         destination = manager.destination
-        pool: HTTPConnectionPool = manager.connection_from_host(
-            named.host, named.port, named.scheme
+        instance_pool: HTTPConnectionPool = manager.connection_from_host(
+            service_pool.host, service_pool.port, service_pool.scheme
         )
 
         if manager.host_header and "host" not in map(str.lower, options["headers"]):
@@ -96,15 +102,15 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
             options["headers"] = headers
 
         timeout = self.prepare(endpoint)
-        response = pool.urlopen(
+        response = instance_pool.urlopen(
             self.method, self._target, retries=_NO_RETRY, timeout=timeout, **options
         )
 
         # If the instance was addressed by another name, put the called name back into a redirect.
         location = response.headers.get("location") if destination.is_renamed else None
         if location:
-            scheme = named.scheme or "http"
-            origin = f"{scheme}://{host_header(named.host, named.port, scheme)}"
+            scheme = service_pool.scheme or "http"
+            origin = f"{scheme}://{host_header(service_pool.host, service_pool.port, scheme)}"
             response.headers["location"] = as_called(location, destination, origin)
         return response
 

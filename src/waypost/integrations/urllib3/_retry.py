@@ -5,12 +5,12 @@ The ``Retry`` treats a whole balanced call as one request. Only the result of th
 """
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, TypeVar
 
 from urllib3 import HTTPConnectionPool, Retry, exceptions
 from urllib3.util.request import set_file_position
 
+from waypost._balance.outcome import Outcome
 from waypost.integrations.urllib3._call import Urllib3Call
 
 _R = TypeVar("_R")
@@ -60,27 +60,40 @@ def _after_error(
     if outcome == "client_error" or not call.is_seen_by_retry(error):
         raise error
 
-    # Check for safety here, because urllib3 repeats any method after a TLS error, even if the
-    # request was sent.
-    is_allowed = not retries.allowed_methods or method.upper() in retries.allowed_methods
-    is_safe = outcome == "failed_before_sending" or (is_allowed and _can_resend(body))
-    # ``Retry(False)`` never repeats. Keep it, because it raises the cause, not ``MaxRetryError``.
-    is_disabled = retries.total is False
-    # The default repeats a failed request without a pause, which the balancer has done already.
-    is_default = retries is Retry.DEFAULT
-    if is_default or not (is_safe or is_disabled):
-        retries = retries.new(total=0)  # ``increment`` then raises instead of allowing a retry.
+    if _must_prevent_retry(retries, outcome, method, body):
+        retries = retries.new(total=0)  # This exhausts the ``Retry``, so ``increment`` raises.
 
+    # ``error`` is the exception that the caller's library raised, such as one of requests.
+    # ``cause`` is the urllib3 exception behind it, which a ``Retry`` understands.
     cause = call.cause(error)
     try:
-        with suppress(type(cause)):  # ``increment`` raises the cause if it must not be retried.
-            return retries.increment(method, url, error=cause, _pool=_pool_of(call))
+        return retries.increment(method, url, error=cause, _pool=_pool_of(call))
+    except type(cause):
+        pass  # The ``Retry`` does not repeat this kind of error, and has raised the cause again.
     except exceptions.MaxRetryError as exhausted:
-        final = call.exhausted(exhausted, error)
+        final_error = call.exhausted(exhausted, error)
         for note in getattr(error, "__notes__", ()):
-            final.add_note(note)
-        raise final from cause
-    raise error  # The cause was suppressed above. Raise the library's own exception instead.
+            final_error.add_note(note)
+        raise final_error from cause
+    raise error
+
+
+def _must_prevent_retry(retries: Retry, outcome: Outcome, method: str, body: Any) -> bool:
+    """Return True if ``retries`` might repeat a failed call that should not be repeated."""
+    # urllib3's default would only retry at once. The balancer has already made such retries.
+    if retries is Retry.DEFAULT:
+        return True
+    # ``Retry(False)`` never repeats. It must stay as it is, because it raises the error itself,
+    # whereas an exhausted ``Retry`` raises ``MaxRetryError``.
+    if retries.total is False:
+        return False
+    if outcome == "failed_before_sending":
+        return False
+
+    # The request may have been sent. Check the method here, because urllib3 repeats any method
+    # after a TLS error.
+    is_method_allowed = not retries.allowed_methods or method.upper() in retries.allowed_methods
+    return not is_method_allowed or not _can_resend(body)
 
 
 def _can_resend(body: object) -> bool:
