@@ -37,7 +37,7 @@ CHOSEN_MAX: Final = 4096
 
 The limit keeps the URLs of removed providers from accumulating in memory.
 """
-CHOSEN_SPARE: Final = 256
+CHOSEN_PRUNE_ABOVE: Final = 256
 """The number of cached URLs above which the URLs of removed providers are dropped.
 
 Below this number, a call to a removed provider's URL still fails over to another provider.
@@ -144,13 +144,15 @@ class ServiceConsumer:
 
         with self._lock:
             previous = self._chosen.pop(origin, None)  # The new choice moves to the end.
+            # If two services have had this origin, ``call_service`` cannot tell which one a URL
+            # belongs to, and must not fail over.
             is_ambiguous = previous is not None and (
                 previous.is_ambiguous or previous.service.name != service.name
             )
             self._chosen[origin] = Choice(
                 registry, service, endpoint, is_ambiguous, key, tls_name=full_host_of(name)
             )
-            if previous is None and len(self._chosen) > CHOSEN_SPARE:
+            if previous is None and len(self._chosen) > CHOSEN_PRUNE_ABOVE:
                 self._forget_oldest()
         return url
 
@@ -218,6 +220,7 @@ class ServiceConsumer:
         # the current providers.
         if choice.service.is_released:
             with suppress(WaypostError):
+                # The name is complete, so ``verbatim`` keeps the default namespace out of it.
                 service = self._service(choice.registry, verbatim(choice.service.name))
                 choice = choice._replace(service=service)
         return ProviderCall(self._router, self._http, choice, method.upper(), url, options).run()

@@ -74,21 +74,9 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     add_hook = MeasuredWsgi if is_wsgi else MeasuredAsgi
     observed = ObservedRun("hypercorn", app_wrapper.app, add_hook, _configured(config))
 
-    trigger: Any = kwargs.get("shutdown_trigger")
-    wait_for_parent = import_module("hypercorn.utils").check_multiprocess_shutdown_event
-    # The trigger of a worker process is ``partial(wait_for_parent, event, sleep)``.
-    is_worker = getattr(trigger, "func", None) is wait_for_parent
-    if is_worker and observed.observers:
-        trigger = _with_sigterm(trigger)
-        for observer in observed.observers:
-            observer.hold_signal = lambda: None  # The trigger drains, so no signal is delayed.
-
-    async def until_drained() -> None:
-        await trigger()
-        await observed.leave(drain=True)
-
+    trigger = kwargs.get("shutdown_trigger")
     if trigger is not None:
-        kwargs["shutdown_trigger"] = until_drained
+        kwargs["shutdown_trigger"] = _with_drain(trigger, observed)
 
     app_wrapper.app = observed.app
     sockets = kwargs.get("sockets")
@@ -96,6 +84,27 @@ async def _serve(wrapped: Any, _: Any, args: Any, kwargs: Any) -> None:
     _current.set(_Server(observed, addresses))
     with closing(observed):
         await wrapped(*args, **kwargs)
+
+
+def _with_drain(trigger: Any, observed: ObservedRun) -> Any:
+    """Return a shutdown trigger that waits for ``trigger``, and then drains the instance."""
+    wait_for_parent = import_module("hypercorn.utils").check_multiprocess_shutdown_event
+    # The trigger of a worker process is ``partial(wait_for_parent, event, sleep)``.
+    is_worker = getattr(trigger, "func", None) is wait_for_parent
+
+    wait_for_stop = trigger
+    if is_worker and observed.observers:
+        wait_for_stop = _with_sigterm(trigger)
+        # An observer reports the server under one service name. Its ``hold_signal`` normally delays
+        # the stop signal until the instance is drained. Here, the trigger drains instead.
+        for observer in observed.observers:
+            observer.hold_signal = lambda: None
+
+    async def until_drained() -> None:
+        await wait_for_stop()
+        await observed.leave(drain=True)
+
+    return until_drained
 
 
 def _with_sigterm(trigger: Any) -> Any:

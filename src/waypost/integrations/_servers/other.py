@@ -13,6 +13,7 @@ provides the fallback for all other servers:
 
 import os
 import sys
+from functools import partial
 from typing import Any, Final
 
 from waypost._lifecycle.channel import parent_owners
@@ -33,10 +34,13 @@ from waypost.integrations._servers.hooking import (
     running_loop,
 )
 
-_LOOK_S_MIN: Final = 0.1
-_LOOK_S_MAX: Final = 2.0
-_LOOK_GROWTH: Final = 1.1
-"""The interval between looks at the sockets. It grows, because a script may never serve."""
+_UNKNOWN_LIBRARY: Final = ""
+"""The name that an observer reports for the library of a server that has no patch."""
+_FIRST_PAUSE_S: Final = 0.1
+"""The pause before the first look at the hook's port."""
+_PAUSE_GROWTH: Final = 1.1
+"""The factor by which each further pause is longer, because a script may never serve."""
+_PAUSE_S_MAX: Final = 2.0
 _WARNING_LOOKS: Final = 8
 """The number of looks before a process counts as a script. They outlast any start of a server."""
 
@@ -57,12 +61,19 @@ def declare(name: str, options: HookOptions) -> "AppHook":
 class AppHook(Hook):
     """A hook in code. A copy of it that is unpickled applies to its new process.
 
+    The hook is in one of three states:
+
+    - Waiting: No server is known. ``_observer`` is None.
+    - Observing: The hook reports the server through its own ``_observer``. It starts to do so in
+      the constructor under ``waypost run``, and otherwise in ``note_startup`` or ``_follow_port``,
+      whichever finds the server first. It waits again after that server has stopped.
+    - Patched: A patched server has called ``on_served``, and uses an observer of its own. This
+      state overrides the other two, and is final.
+
     Attributes:
         arguments: The name, options and environment variables, by which ``declare`` finds the hook.
-        _observer: The hook's own observer, which it has only while no patched server observes it.
-        _has_server: Set once a server is known to run the application. That ends the thread that
-            looks at the process's sockets.
-        _is_patched: Whether a patched server has taken over the application.
+        _has_server: Set when a server announces itself, through ``note_startup`` or ``on_served``.
+            That ends the thread that looks at the process's sockets.
     """
 
     def __init__(self, name: str, options: dict[str, Any]) -> None:
@@ -84,102 +95,118 @@ class AppHook(Hook):
 
         patch_servers()
         if hook_key(name) in parent_owners:  # A parent such as ``waypost run`` registers the name.
-            self._observer = Observer(self, "", phase="imported")
+            self._observer = Observer(self, library=_UNKNOWN_LIBRARY, phase="imported")
+            return
+
+        # An observer intercepts the stop signal in order to drain the instance. It may be created
+        # on another thread, which can install a signal handler only after this preparation.
+        stop_signal.prepare()
+        if "port" in options:
+            start_thread(self._follow_port, "waypost port")
         else:
-            stop_signal.prepare()
-            watch = self._follow_port if "port" in options else self._warn_if_serving
-            start_thread(watch, "waypost port")
+            start_thread(partial(_warn_if_serving, self.name, self._has_server), "waypost port")
 
     def __reduce__(self) -> tuple[Any, ...]:
         return declare, (self.settings.name, self.settings.options)
 
     def note_startup(self) -> None:
-        """Begin to observe after the ASGI lifespan's startup, unless an observer already exists."""
+        """Begin to observe after the ASGI lifespan's startup, unless an observer already exists.
+
+        Only a hook with the option ``port`` follows the lifespan, so that option is set.
+        """
         port = self.settings.get("port")
         if self._is_patched or self._observer or is_called_by_test_client():
             return
 
         self._has_server.set()
-        # This process has no socket on the port if the port belongs to a proxy.
-        self._serve(own_listener(port) or Listening("", port))
+        # If the port belongs to a proxy, this process has no socket on it. An empty host then
+        # stands for all addresses.
+        self._start_observing(own_listener(port) or Listening(host="", port=port))
 
     async def note_shutdown(self) -> None:
         if self._observer is not None:
             await leave_async([self._observer], drain=False)
-            self._close()
+            self._stop_observing()
 
     def _hand_over_to_patch(self) -> None:
         """Stop observing, because a patched server has taken over the application."""
         self._is_patched = True
         self._has_server.set()
-        self._close()
+        self._stop_observing()
 
-    def _serve(self, listening: Listening) -> None:
-        observer = Observer(self, "")
+    def _start_observing(self, listening: Listening) -> None:
+        observer = Observer(self, library=_UNKNOWN_LIBRARY)
         self._observer = observer
         observer.serve([listening], running_loop())
 
-    def _close(self) -> None:
+    def _stop_observing(self) -> None:
         observer = self._observer
         self._observer = None
         if observer is not None:
             observer.close()
 
     def _follow_port(self) -> None:
-        """Observe the application for as long as this process listens on the hook's port."""
-        pause_s = _LOOK_S_MIN
+        """Poll the hook's port, and observe the application while this process listens on it.
+
+        The thread ends if a server announces itself, which may also happen during a look.
+        """
+        pause_s = _FIRST_PAUSE_S
         previous = None
         while not self._has_server.wait(pause_s):
             listening = own_listener(self.settings.get("port"))
             # Act only on a socket that two looks in a row have found. By then, a patched server
             # would have started, or would have passed its socket to workers.
-            is_new = listening is not None and listening == previous and not self._observer
-            is_left_to_workers = is_new and not _is_unshared(listening)
-            if is_left_to_workers or self._has_server.is_set:
-                return
+            is_stable = listening == previous
 
             if listening is None:
-                self._close()
-            elif is_new:
-                self._serve(listening)
+                if self._has_server.is_set:
+                    return
+                self._stop_observing()
+            elif is_stable and not self._observer:
+                # A shared socket is left to the server's workers.
+                if _is_shared(listening) or self._has_server.is_set:
+                    return
+                self._start_observing(listening)
 
-            pause_s = min(_LOOK_GROWTH * pause_s, _LOOK_S_MAX)
+            pause_s = min(_PAUSE_GROWTH * pause_s, _PAUSE_S_MAX)
             previous = listening
 
-    def _wait_for_sockets(self) -> list[Listening]:
-        """Return this process's listening sockets, or none if the hook gets a server first."""
-        # A server may bind its socket late, and a script never does.
-        for doublings in range(_WARNING_LOOKS):
-            if self._has_server.wait(WARN_S * 2**doublings):
-                break
-            addresses = listeners_of([os.getpid()])
-            if addresses:
-                return list(addresses)
-        return []
 
-    def _warn_if_serving(self) -> None:
-        """Warn if this process listens on a port, but no patched server runs the application."""
-        if "pytest" in sys.modules:  # Tests import the application, and run other servers.
-            return
+def _warn_if_serving(name: str, has_server: Flag) -> None:
+    """Warn if this process listens on a port, but no patched server runs the application."""
+    if "pytest" in sys.modules:  # Tests import the application, and run other servers.
+        return
 
-        addresses = self._wait_for_sockets()
-        if not addresses or not all(map(_is_unshared, addresses)):
-            return
+    addresses = _wait_for_sockets(has_server)
+    if not addresses or any(map(_is_shared, addresses)):
+        return
 
-        ports = [address.port for address in addresses]
-        warn(
-            f"{self.name} is not registered, because no patched server runs its application. "
-            f"Serve the object that the hook returns, and do not mount it. If port {min(ports)} "
-            f"serves it, pass port={min(ports)} to the hook, or use 'waypost run'."
-        )
+    port = min(address.port for address in addresses)
+    warn(
+        f"{name} is not registered, because no patched server runs its application. "
+        f"Serve the object that the hook returns, and do not mount it. If port {port} "
+        f"serves it, pass port={port} to the hook, or use 'waypost run'."
+    )
 
 
-def _is_unshared(listening: Listening | None) -> bool:
-    """Return True if neither the parent nor a descendant of this process has the socket.
+def _wait_for_sockets(has_server: Flag) -> list[Listening]:
+    """Return this process's listening sockets, or none if ``has_server`` is set first."""
+    # A server may bind its socket late, and a script never does.
+    for doublings in range(_WARNING_LOOKS):
+        if has_server.wait(WARN_S * 2**doublings):
+            break
+        addresses = listeners_of([os.getpid()])
+        if addresses:
+            return list(addresses)
+    return []
+
+
+def _is_shared(listening: Listening) -> bool:
+    """Return True if the parent or a descendant of this process has the socket too.
 
     A shared socket belongs to a server with workers, which may still be loading the application.
     """
     # gunicorn always shares its sockets, but this process may not be allowed to see the master's.
-    if listening is None or "gunicorn.arbiter" in sys.modules:
-        return False
-    return listening not in listeners_of([os.getppid(), *descendants()])
+    if "gunicorn.arbiter" in sys.modules:
+        return True
+    return listening in listeners_of([os.getppid(), *descendants()])

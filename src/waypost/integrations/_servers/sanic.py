@@ -30,13 +30,11 @@ from waypost.integrations._servers.hooking import (
     running_loop,
 )
 
-_FIRST: Final = 1_000_000
-"""A priority that runs before the application's listeners."""
-_LAST: Final = -_FIRST
-"""A listener priority that runs after the application's listeners at startup.
-
-Sanic reverses the order at shutdown, so the drain precedes the application's cleanup.
-"""
+# The priorities that place a listener before or after those of the application
+_FIRST_AT_START: Final = 1_000_000
+_LAST_AT_START: Final = -_FIRST_AT_START
+_FIRST_AT_STOP: Final = _LAST_AT_START
+"""Sanic reverses the order at shutdown. The drain must precede the application's cleanup."""
 
 _STARTING: Final = (None, "IDLE", "STARTING", "STARTED")
 """The states of a worker that has not finished its startup."""
@@ -55,10 +53,14 @@ def add_listeners(app: Any, hook: Hook) -> None:
     app.add_signal(partial(_websocket_failed, hook), "websocket.handler.exception")
     app.register_listener(partial(_on_main_process_start, hook), "main_process_start")
     app.register_listener(
-        partial(_before_server_start, hook), "before_server_start", priority=_FIRST
+        partial(_before_server_start, hook), "before_server_start", priority=_FIRST_AT_START
     )
-    app.register_listener(partial(_after_server_start, hook), "after_server_start", priority=_LAST)
-    app.register_listener(partial(_before_server_stop, hook), "before_server_stop", priority=_LAST)
+    app.register_listener(
+        partial(_after_server_start, hook), "after_server_start", priority=_LAST_AT_START
+    )
+    app.register_listener(
+        partial(_before_server_stop, hook), "before_server_stop", priority=_FIRST_AT_STOP
+    )
 
 
 async def _on_main_process_start(hook: Hook, _app: Any) -> None:
@@ -76,26 +78,34 @@ async def _before_server_start(hook: Hook, app: Any) -> None:
         observer.hold_signal = lambda: None
 
 
+class _Startup:
+    """Follows the startup of all workers of an application."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+        self._last_starting_s = monotonic()
+        """The latest time at which a worker was still starting."""
+
+    def is_finished(self) -> bool:
+        """Poll the workers, and return True if none has been starting for ``_MANAGER_S``."""
+        # ``app.m`` is the multiplexer, which has the workers' states. A single process has none.
+        workers = self._app.m.workers.values() if hasattr(self._app, "multiplexer") else ()
+        states = [worker.get("state") for worker in workers if worker.get("server")]
+        if any(state in _STARTING for state in states):
+            self._last_starting_s = monotonic()
+        return monotonic() > self._last_starting_s + _MANAGER_S
+
+
 async def _after_server_start(hook: Hook, app: Any) -> None:
     """Report that this worker serves, once all workers have finished their startup.
 
     Sanic 25.12 can only stop cleanly once its manager process has seen every worker start.
     """
-    last_starting_s = monotonic()  # The latest time at which a worker was still starting
-
-    def has_started() -> bool:
-        nonlocal last_starting_s
-        # ``app.m`` is the multiplexer, which has the workers' states. A single process has none.
-        workers = app.m.workers.values() if hasattr(app, "multiplexer") else ()
-        states = [worker.get("state") for worker in workers if worker.get("server")]
-        if any(state in _STARTING for state in states):
-            last_starting_s = monotonic()
-        return monotonic() > last_starting_s + _MANAGER_S
-
+    startup = _Startup(app)
     observer = _observers.get(hook)
     if observer is not None:
         addresses = [_address_of(server.settings) for server in app.state.server_info]
-        observer.serve_when(has_started, partial(observer.serve, addresses, running_loop()))
+        observer.serve_when(startup.is_finished, partial(observer.serve, addresses, running_loop()))
 
 
 def _address_of(settings: dict[str, Any]) -> Listening:
@@ -177,7 +187,8 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
             measured.end(EXCEPTION)
         return await base.handle_exception(app, request, *more, **named)
 
-    # app.run() pickles the class of 'serve' for the workers, so that class must be importable.
+    # app.run() pickles 'serve' for the workers, together with the class to which it is bound. The
+    # subclass that gets these methods is generated and cannot be imported, so bind it to ``base``.
     return {
         "handle_request": handle_request,
         "handle_exception": handle_exception,

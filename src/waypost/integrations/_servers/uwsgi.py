@@ -56,7 +56,7 @@ def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:
     hook.settings.variables["grace"] = _GRACE_S
 
     def start() -> None:
-        if uwsgi.worker_id() == 0:  # Mules and spoolers serve no requests.
+        if not _is_worker(uwsgi):  # The master also forks mules and spoolers, which do not serve.
             return
 
         if not observers:  # Only the first hook of a worker installs the signal handlers.
@@ -66,10 +66,15 @@ def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:
         # ``hold`` returns True once uWSGI has installed its handlers, at the end of its start.
         observer.serve_when(_signals.hold, partial(observer.serve, _addresses(uwsgi)))
 
-    if uwsgi.worker_id() == 0:  # This process has yet to fork the workers.
-        after_uwsgi_fork(start)
-    else:  # With lazy-apps, each worker imports the application after the fork.
+    if _is_worker(uwsgi):  # With lazy-apps, each worker imports the application after the fork.
         start()
+    else:  # This process has yet to fork the workers.
+        after_uwsgi_fork(start)
+
+
+def _is_worker(uwsgi: Any) -> bool:
+    """Return True in a worker process. Workers are numbered from 1, and other processes have 0."""
+    return bool(uwsgi.worker_id() != 0)
 
 
 def _values(uwsgi: Any, *options: str) -> list[str]:
@@ -213,13 +218,18 @@ class _StopSignals:
         uWSGI installs the handlers after it has loaded the application, and that of SIGTERM last.
         """
         with self._lock:
-            if not self._is_drained and c_handler(signal.SIGTERM) != self._python_handler:
-                hangup_handler = c_handler(signal.SIGHUP)
-                if hangup_handler != self._python_handler:
-                    self._graceful_handler = hangup_handler
-                for number in self._numbers:
-                    set_c_handler(number, self._python_handler)
+            has_lost_handlers = c_handler(signal.SIGTERM) != self._python_handler
+            if has_lost_handlers and not self._is_drained:
+                self._restore_python_handlers()
         return not self._is_loading
+
+    def _restore_python_handlers(self) -> None:
+        """Save uWSGI's handler for SIGHUP, and put Python's handlers back."""
+        hangup_handler = c_handler(signal.SIGHUP)
+        if hangup_handler != self._python_handler:
+            self._graceful_handler = hangup_handler
+        for number in self._numbers:
+            set_c_handler(number, self._python_handler)
 
     @property
     def _is_loading(self) -> bool:
