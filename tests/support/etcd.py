@@ -139,8 +139,8 @@ def start_three(directory: Path) -> list[EtcdServer]:
 def etcd_epoch(node: Node) -> EtcdEpoch:
     """Return a node's connection to its log in etcd."""
     assert isinstance(node.engine, MemberEngine)
-    assert isinstance(node.engine._external, EtcdEpoch)
-    return node.engine._external
+    assert isinstance(node.engine.runner.external, EtcdEpoch)
+    return node.engine.runner.external
 
 
 def abandon_lease(node: Node) -> None:

@@ -40,7 +40,7 @@ from waypost._server import app
 from waypost._server.api.rest import console_handlers
 from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.watched_disk import WatchedDisk
-from waypost._server.engine import member_engine
+from waypost._server.engine import member_runner
 from waypost._server.engine.disk_thread import _TIMEOUT_S, DiskThread
 from waypost._server.runtime import imports
 
@@ -91,7 +91,7 @@ def apply(undo: ExitStack, seed: int) -> None:
     for opener in (consumer_core, core):
         replace(opener, "open_client", lambda process, open_it: open_it(_ClientLoop(process)))
     replace(asyncio, "run", lambda process, main: _ClientLoop(process).wait(main))
-    replace(member_engine, "DiskThread", _Disk)
+    replace(member_runner, "DiskThread", _Disk)
     replace(WatchedDisk, "watch", lambda *_: None)
     # Whether a node has to wait for an import must not depend on the earlier tests.
     patch.setattr(imports, "_started", {})

@@ -193,4 +193,4 @@ def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
     try:
         require_secret(node)
     except Invalid as error:
-        engine.fail(error)
+        engine.runner.fail(error)

@@ -135,7 +135,7 @@ class Cluster:
         self._start(self.security.keep_up_to_date(), "node key recorder")
         self._start(self._health.run(), "member monitor")
         self.calls.serve(RENEW, self._handle_renew)
-        engine.on_change.append(self._reconnect)
+        engine.runner.on_change.append(self._reconnect)
 
     def join(self) -> None:
         """Start a task that sends a join request once this node has caught up with the log."""

@@ -1,7 +1,7 @@
 """The interface between ``MemberEngine`` and a log that is stored outside the cluster.
 
 An external log has no leader, so every node appends directly. ``etcd.external_log`` contains the
-implementation.
+implementation. An *epoch* is a part of the log that has one set of members and one kind of storage.
 """
 
 from collections.abc import Iterator
@@ -62,7 +62,7 @@ class ExternalLog(Protocol):
 
     @property
     def missing(self) -> frozenset[str]:
-        """The names of the nodes that recently lost the log, and may still be running."""
+        """The names of the nodes that recently lost their connection, and may still be running."""
         ...
 
     def problems(self) -> Iterator[NodeProblem]:
@@ -70,7 +70,7 @@ class ExternalLog(Protocol):
         ...
 
     def pump(self) -> bool:
-        """Submit the core's pending appends and reads. Return True if there were any."""
+        """Submit this node's pending appends and reads. Return True if there were any."""
         ...
 
 

@@ -8,7 +8,7 @@ from waypost.errors import WaypostError
 
 
 class EngineHealth:
-    """The faults of an engine. ``MemberEngine`` sets the attributes.
+    """The faults of an engine. The engine and its runner set the attributes.
 
     There are three faults, of increasing severity:
 

@@ -69,9 +69,11 @@ This limits the size of the write buffer.
 _LARGE_BYTES: Final = 32 << 20
 """The snapshot size from which the node always returns unused memory to the operating system.
 
-After smaller snapshots, it does so once in ``QUIET_S``, because a busy node would soon need the
+After smaller snapshots, it does so once in ``_RELEASE_S``, because a busy node would soon need the
 same memory again. Never returning it would make the process grow with every new peak in load.
 """
+_RELEASE_S: Final = 300.0
+"""The minimum time between two releases of unused memory after small snapshots."""
 COMPACT_ENTRIES: Final = 1024
 """The number of applied entries after which a node without a disk truncates its in-memory log.
 
@@ -246,7 +248,7 @@ class OwnSnapshots:
         self._run()  # Record the snapshot in the log before old segments are deleted.
         await disk.run_job(lambda: storage.wal.drop_below(storage.snapshots.floor))
 
-        is_release_due = self._began_s >= self._released_s + QUIET_S
+        is_release_due = self._began_s >= self._released_s + _RELEASE_S
         if self._size >= _LARGE_BYTES or is_release_due:
             self._released_s = self._began_s
             await asyncio.to_thread(_release_free_memory)
@@ -255,6 +257,8 @@ class OwnSnapshots:
 
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a snapshot from an external log until the driver loads it."""
+        # Without a disk, the chunks stay here until ``load`` takes them. With a disk, they stay
+        # only during the write, to make ``is_writing`` true.
         self._staged = chunks
         if self._storage is not None:
             try:

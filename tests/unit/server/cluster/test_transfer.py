@@ -22,7 +22,7 @@ SYNC_S = 0.4
 @contextmanager
 def stalled_disk(cluster: Cluster, name: str) -> Iterator[None]:
     """Keep a node's disk from working until ``SYNC_S`` after the end of the block."""
-    disk = cluster.up[name].node.engine._disk
+    disk = cluster.up[name].node.engine.runner.disk
     disk._step = lambda: False
     yield
 

@@ -162,7 +162,7 @@ async def test_failed_core_assertion_stops_the_node() -> None:
     await harness.open()
     await harness.register(1)
     with pytest.raises(AssertionError, match="never issued"):
-        harness.engine._on_durable(10**9, 0)
+        harness.engine.runner._on_durable(10**9, 0)
 
     assert [type(each) for each in harness.failures] == [AssertionError]
     with pytest.raises(ReadOnly, match="restart it"):
@@ -230,8 +230,8 @@ async def test_snapshot_excludes_entries_after_its_index() -> None:
     harness.disk.before = delay_sync
     write = asyncio.ensure_future(harness.register(2))
     await wait_until(lambda: harness.engine.is_busy, "the write is submitted")
-    assert harness.engine._disk is not None
-    harness.engine._disk._queue.put(is_durable.set)
+    assert harness.engine.runner.disk is not None
+    harness.engine.runner.disk._queue.put(is_durable.set)
     may_sync.set()
     is_durable.wait()  # Block the event loop, so that the entry is durable but not yet applied.
     assert harness.engine.applied == applied
@@ -329,7 +329,7 @@ async def test_memory_release_after_small_snapshots_is_rate_limited(
     harness = DiskNode(SimDisk())
     await harness.open()
     snapshots = harness.engine._snapshots
-    snapshots._released_s -= state_snapshots.QUIET_S
+    snapshots._released_s -= state_snapshots._RELEASE_S
 
     for number in range(2):
         await harness.register(number)

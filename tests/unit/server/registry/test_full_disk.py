@@ -134,7 +134,7 @@ async def test_registrations_succeed_while_no_member_can_take_over(tmp_path: Pat
         await cluster.start()
         for server in cluster.up.values():
             assert isinstance(server.node.engine, MemberEngine)
-            server.node.engine._set_writable(False)
+            server.node.engine.runner.set_writable(is_writable=False)
             # The reserve is enough for these writes, unless their retries are charged too.
             server.node.writes.reserve = Reserve(lambda size: size < 250_000)
         for number, name in enumerate("abc" * 20):

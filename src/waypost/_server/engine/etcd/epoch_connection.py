@@ -132,7 +132,7 @@ class EtcdEpoch:
             try:
                 await self.enter(engine)
             except (CorruptData, Superseded) as error:
-                engine.fail(error)
+                engine.runner.fail(error)
                 return
             except WaypostError as error:
                 if error.message != self._join_failure:
@@ -182,11 +182,11 @@ class EtcdEpoch:
         admit = None if self._me.hello.has_disk else partial(self._admit, contents)
         # If an entry cannot be applied during startup, log what a recovery would discard. A
         # diskless node has no directory in which the operator could look that up.
-        engine.on_failed_entry = partial(log_loss, contents)
+        engine.runner.on_failed_entry = partial(log_loss, contents)
 
         await self.etcd_log.start(contents, admit)
         await self._until_applied()  # Wait for the entries that ``start`` has delivered.
-        engine.on_failed_entry = None
+        engine.runner.on_failed_entry = None
 
         if not self.is_over:
             engine.external_log_changed()
@@ -391,14 +391,14 @@ class EtcdEpoch:
     def settled(self) -> None:
         """Tell the engine that a write has ended, so that it can append the next batch."""
         if not self.is_over:
-            self._engine.settled()
+            self._engine.runner.settled()
 
     def ended(self, error: WaypostError) -> None:
         """Stop the node with a fatal error."""
         if not self.is_over:
             with contextlib.suppress(Exception):
                 self._engine.external_log_changed()
-            self._engine.fail(error)
+            self._engine.runner.fail(error)
 
 
 async def poll_until(condition: Callable[[], bool]) -> None:

@@ -43,9 +43,10 @@ async def discard_failed_entry(
 ) -> None:
     """Discard the first entry that cannot be applied and all later ones, if there is one.
 
-    ``shut_out`` is the value of ``--shut-out``, which keeps the named writes out of the log.
-    It must name the failed write as a confirmation. An option that is left over from an earlier
-    recovery thus cannot discard data, because the write that it names cannot fail again.
+    ``shut_out`` is the value of ``--shut-out``, which must name the failed write as a confirmation.
+    If the failed entry has no names, any value confirms. The option also keeps the named writes out
+    of the log, so they cannot fail again. If it is left over from an earlier recovery, it therefore
+    does not name a write that fails later.
 
     Raises:
         FailedEntry: An entry cannot be applied, but ``shut_out`` does not name its write.
@@ -82,6 +83,8 @@ async def discard_failed_entry(
 
     log_loss(stored_log, failed)
     state = _state_before(stored_log, failed.index)
+    # The new epoch replaces the log from the failed entry on. ``seal_ballot`` is the ballot (the
+    # leadership term) of the old epoch's last entry.
     new = replace(epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch))
     await LogOpener(client, root, cluster, new, node, lambda: dump(state), is_member=True).open()
     log.warning(

@@ -81,12 +81,14 @@ async def require_not_restored(
         raise restore_error(client, f"its id is {client.cluster_id:x} instead of {init.cluster_id}")
 
     index = await _raft_index(client, header.revision)
+    evidence = ""
     if head.version < version or header.revision < revision:
         evidence = "it lacks changes that this node has seen"
     elif header.raft_term < init.raft_term or _has_lower_surplus(init, index, header.revision):
         evidence = "its Raft log has started over"
-    else:
-        # There is no sign of a restore. If the update fails, the earlier record remains valid.
+
+    if not evidence:
+        # Record the current position. If that fails, the earlier record remains valid.
         with contextlib.suppress(Unavailable, Invalid):
             updated = await _with_position(client, keys, init, index)
             await _update(client, keys, stored, updated)
@@ -110,7 +112,8 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
     """Let nodes use the log again, under a new registry id.
 
     Some restores cannot be detected, so the id changes even if there is no sign of one. The
-    exception is a log that was accepted before and that other nodes are running on.
+    exception is a log that was accepted before and that other nodes are running on. It keeps
+    its id, so that several nodes can be started with ``--accept-data-loss``.
     """
     try:
         await require_not_restored(client, keys)
@@ -136,6 +139,7 @@ async def accept_restore(client: EtcdClient, keys: Keys) -> None:
     # Write unconditionally, because a starting node may update the key at the same time.
     value = msgspec.json.encode(await _with_position(client, keys, init, index))
     await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
+    # Operators know the registry id as the "cluster id". It is not etcd's cluster id.
     log.warning(
         "Accepted the loss of the latest writes, and changed the cluster id to %s. Identities and "
         "tokens that those writes revoked are valid, so revoke them again.",

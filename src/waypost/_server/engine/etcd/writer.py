@@ -232,11 +232,11 @@ class Writer:
             try:
                 response = await self._attempt(item)
             except TimedOut as error:
-                # After one timeout, etcd may only be slow. The next attempt waits longer.
                 if loop.time() - began >= self.write_s:
                     self.on_no_response(tried, error)
                     self._on_failed(item, _unknown_outcome(error.message))
                     return
+                # etcd may only be slow, so try again after a pause.
                 timeouts += 1
                 await pause_after(timeouts)
                 continue
@@ -299,6 +299,8 @@ class Writer:
         """
         owner, seal, init = (result.one for result in response.ranges)
         if seal.create_revision and not owner.create_revision:
+            # The log has ended and its owner keys are gone, so nothing shows whether an earlier
+            # attempt succeeded.
             self._on_failed(item, _unknown_outcome("The log has ended and was deleted."))
             return True
 
@@ -315,19 +317,17 @@ class Writer:
             # watch will deliver the entry. Otherwise, the entry must be sent again.
             return owner.value == item.ulid
 
-        # The owner key is unchanged, so no attempt has written the entry. Determine which of the
-        # other conditions failed.
+        # The owner key is unchanged, so no attempt has written the entry.
         if not init.create_revision:
             raise loss_error(self._keys)
         if seal.create_revision:
-            error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
-            self._on_failed(item, error)
-            return True
-
-        assert item.guard is not None, "The guard is the only remaining condition that can fail."
-        self._on_failed(
-            item, Unavailable("This node no longer holds the etcd key that guards the write.")
-        )
+            reason = "The cluster is switching to a new log. Retry in a moment."
+        else:
+            assert item.guard is not None, (
+                "The guard is the only remaining condition that can fail."
+            )
+            reason = "This node no longer holds the etcd key that guards the write."
+        self._on_failed(item, Unavailable(reason))
         return True
 
 
