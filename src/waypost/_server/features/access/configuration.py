@@ -4,13 +4,12 @@ The catalog decides on the changes (``catalog/declarations.py``). This module ad
 need the network, and writes nothing to the log if nothing would change.
 
 An *entry* is one declared service, worker, job, identity or trust rule. A *source* is a named set
-of files that declares entries, and the *applicant* is the identity that applies them. A *pipeline*
-is an applicant that may operate services, but is not an admin. The *origin* of a webhook limits the
-addresses to which a node may connect for it.
+of files that declares entries, and the *applicant* is the identity that applies them.
 """
 
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -55,6 +54,44 @@ from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import ServiceName
 
 
+class _Plan(NamedTuple):
+    """A validated command, the changes that it would make, and their description for the client."""
+
+    command: Apply
+    changes: list[EntryChange]
+    result: ConfigurationResult
+
+
+class _WebhookOrigins:
+    """Validates the webhook URLs of one request, and determines their origins.
+
+    The *origin* is stored with a service, and limits the addresses to which a node may connect for
+    the service's webhooks. It is a marker for "anywhere" if the applicant may operate all services,
+    and otherwise "".
+    """
+
+    def __init__(self, webhooks: Webhooks) -> None:
+        self._webhooks = webhooks
+        # Leave out the client's address. Otherwise the webhook could call that address, which in
+        # the case of a CI runner soon belongs to another machine.
+        self._origin = origin_of(address="", principal=PRINCIPAL.get())
+        self._validated_urls = set[str]()
+
+    async def origin_for(self, service: DeclaredService, stored: DeclaredService | None) -> str:
+        """Return the origin to store with a service. Validate its webhooks if they have changed."""
+        urls = _urls(service)
+        if stored is not None and _urls(stored) == urls:
+            return stored.origin
+        if not any(urls):
+            return service.origin
+
+        for field, url in zip(WEBHOOKS, urls, strict=True):
+            if url != "" and url not in self._validated_urls:
+                await self._webhooks.validate(url, self._origin, field)
+                self._validated_urls.add(url)
+        return self._origin
+
+
 class ConfigurationOperations:
     """The operations behind ``waypost apply``, ``diff`` and ``export``."""
 
@@ -92,40 +129,55 @@ class ConfigurationOperations:
 
         if request.action == "export":
             return await export(self._node.catalog, applicant, request.configuration.namespace)
-        return await self._diff_or_apply(request, applicant)
+        if request.action == "diff":
+            return await self._diff(request, applicant)
+        return await self._apply(request, applicant)
 
-    async def _diff_or_apply(
+    async def _diff(
         self, request: ConfigurationRequest, applicant: Applicant
     ) -> ConfigurationResult:
-        """Plan the changes and check them. Then commit them, unless the request is a diff."""
-        is_diff = request.action == "diff"
-        # A viewer sees the changes that an admin would make, so a review needs no right to write.
-        is_review = is_diff and applicant.grants.viewer
-        if is_review:
-            applicant = Applicant(applicant.identity, Grants(admin=True))
+        """Return the changes that an apply would make, and the reason why it would be refused."""
+        if applicant.grants.viewer:
+            # A viewer sees the changes that an admin would make. ``_check_writes`` is skipped,
+            # because it would judge them by the viewer's own rights.
+            as_admin = Applicant(applicant.identity, Grants(admin=True))
+            command, changes, result = await self._plan(request.configuration, as_admin)
+        else:
+            command, changes, result = await self._plan(request.configuration, applicant)
+            origins = await self._check_writes(command, changes, requires_variables=False)
+            command = _with_origins(command, origins)
 
-        command = await self._validated(request.configuration, applicant)
+        refusal = "" if request.anyway else await self._refusal_of(command, changes)
+        return replace(result, refusal=refusal) if refusal else result
+
+    async def _apply(
+        self, request: ConfigurationRequest, applicant: Applicant
+    ) -> ConfigurationResult:
+        """Check the changes, and commit them if there are any."""
+        command, changes, result = await self._plan(request.configuration, applicant)
+        origins = await self._check_writes(command, changes, requires_variables=True)
+        command = _with_origins(command, origins)
+
+        refusal = "" if request.anyway else await self._refusal_of(command, changes)
+        if refusal:
+            raise Rejected(refusal)
+
+        if not any(change.is_write for change in changes):
+            return result
+        return await self._commit(command, changes, result)
+
+    async def _plan(self, configuration: Apply, applicant: Applicant) -> _Plan:
+        """Compare a configuration with the catalog, without changing anything."""
+        command = await self._build_command(configuration, applicant)
         changes = plan(self._node.catalog, command, applicant)
         if isinstance(changes, Refused):
             raise error_of(changes)
         self._refuse_silent_replacement(command, changes)
 
         warnings = evidence_warnings(command, self._callers_of)
-        warnings += prune_warnings(self._node.catalog, request.configuration, applicant)
+        warnings += prune_warnings(self._node.catalog, configuration, applicant)
         result = replace(describe_changes(self._node.catalog, command, changes), warnings=warnings)
-
-        if not is_review:
-            command = await self._admit(command, _stored_by(changes), is_diff=is_diff)
-
-        refusal = "" if request.anyway else await self._refusal_of(command, changes)
-        if refusal:
-            if request.action == "apply":
-                raise Rejected(refusal)
-            return replace(result, refusal=refusal)
-
-        if is_diff or not any(change.is_write for change in changes):
-            return result
-        return await self._commit(command, changes, result)
+        return _Plan(command, changes, result)
 
     async def _commit(
         self, command: Apply, changes: list[EntryChange], planned: ConfigurationResult
@@ -144,6 +196,7 @@ class ConfigurationOperations:
         """Refuse to change an identity that no file has declared, unless it is taken over.
 
         Such an identity comes from 'waypost allow', and a program may have its name by accident.
+        The built-in identities in ``WITHOUT_TOKEN`` are exempt, because no program has their names.
         """
         if command.takes_over:
             return
@@ -169,8 +222,11 @@ class ConfigurationOperations:
         wanted = (name for name, service in command.services.items() if service.mtls == "enforced")
         return [name for name in wanted if name not in self._node.catalog.enforced]
 
-    async def _validated(self, configuration: Apply, applicant: Applicant) -> Apply:
-        """Validate and normalize all entries, and return the command that applies them."""
+    async def _build_command(self, configuration: Apply, applicant: Applicant) -> Apply:
+        """Return the command that applies a configuration.
+
+        Each entry is validated and normalized, and missing webhook URLs are filled in.
+        """
         validate_header(configuration)
         entries = dict[EntryKey, Entry]()
         async for key, written in cooperatively(configuration.entries().items()):
@@ -179,18 +235,26 @@ class ConfigurationOperations:
                 name, entry = validate_entry(written_name, written)
                 if (kind, name) in entries:
                     raise Invalid("The entry appears twice. Remove one.", field="name")
+                # Stored URLs are secrets, so reusing them requires the right to read the entry.
                 if isinstance(entry, DeclaredService) and applicant.may_read((kind, name)):
                     entry = self._with_stored_urls(name, entry)
 
-            # A file also declares the identities of its programs, which only an admin may do. Skip
-            # the unchanged ones, so that a pipeline can apply the same file.
-            is_pipeline = applicant.grants.operate and not applicant.grants.admin
-            is_unchanged = kind == "identities" and entry == shown_entry(
-                self._node.catalog, (kind, name), wanted=None
-            )
-            if not (is_pipeline and is_unchanged):
+            if not self._is_skipped_for_pipeline((kind, name), entry, applicant):
                 entries[kind, name] = entry
         return configuration.with_entries(entries)
+
+    def _is_skipped_for_pipeline(self, key: EntryKey, entry: Entry, applicant: Applicant) -> bool:
+        """Return True if an entry is an unchanged identity, and the applicant is a pipeline.
+
+        A *pipeline* may operate services, but is not an admin. A file also declares the identities
+        of its programs, which only an admin may do. Without the unchanged identities, a pipeline
+        can apply the same file as an admin.
+        """
+        kind, _ = key
+        is_pipeline = applicant.grants.operate and not applicant.grants.admin
+        if not is_pipeline or kind != "identities":
+            return False
+        return entry == shown_entry(self._node.catalog, key, wanted=None)
 
     def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:
         """Fill in the missing webhook URLs of a service from its stored declaration.
@@ -208,54 +272,43 @@ class ConfigurationOperations:
                 service = replace(service, rollout=replace(service.rollout, **url))
         return service
 
-    async def _admit(self, command: Apply, writes: list[EntryChange], *, is_diff: bool) -> Apply:
-        """Check the changed trust rules and webhooks, and add the origins of the webhooks."""
+    async def _check_writes(
+        self, command: Apply, changes: list[EntryChange], *, requires_variables: bool
+    ) -> dict[str, str]:
+        """Check that the principal may store the new mutual TLS settings, trust rules and webhooks.
+
+        With ``requires_variables``, a webhook whose URL should come from a variable must have one.
+
+        Returns:
+            The origin (see ``_WebhookOrigins``) of each service that is written, by name.
+        """
         if newly_enforced := self._newly_enforced(command):
             with _naming_entry(("services", newly_enforced[0])):
                 require_secured(self._node)
 
-        services = dict(command.services)
         stored = self._node.catalog.declarations.services
-        # The client's address is left out of the origin. The webhook would be allowed to call it,
-        # but a CI runner's address soon belongs to another machine.
-        origin = origin_of("", PRINCIPAL.get())
-        admitted_urls = {""}  # An empty URL means that the webhook is not set.
-        for change in writes:
+        webhooks = _WebhookOrigins(self._webhooks)
+        origins = dict[str, str]()
+        for change in _stored_by(changes):
+            name = change.name
             with _naming_entry(change.key):
+                # The action "take" changes only the source of a rule, and not the rule itself.
                 if change.kind == "trust" and change.action != "take":
-                    self._identities.admit_rule(command.trust[change.name])
+                    self._identities.admit_rule(command.trust[name])
                 elif change.kind == "services":
-                    service = services[change.name]
-                    if not is_diff:
+                    service = command.services[name]
+                    if requires_variables:
                         _require_variables(service)
-                    services[change.name] = await self._with_origin(
-                        service, stored.get(change.name), origin, admitted_urls
-                    )
-        return replace(command, services=services)
+                    origins[name] = await webhooks.origin_for(service, stored.get(name))
+        return origins
 
-    async def _with_origin(
-        self,
-        service: DeclaredService,
-        before: DeclaredService | None,
-        origin: str,
-        admitted_urls: set[str],
-    ) -> DeclaredService:
-        """Return the service with the origin of its webhooks.
 
-        Unchanged webhooks keep their stored origin. Otherwise, each URL that is not yet in
-        ``admitted_urls`` is validated and added to that set.
-        """
-        urls = _urls(service)
-        if before is not None and _urls(before) == urls:
-            return replace(service, origin=before.origin)
-        if not any(urls):
-            return service
-
-        for field, url in zip(WEBHOOKS, urls, strict=True):
-            if url not in admitted_urls:
-                await self._webhooks.validate(url, origin, field)
-                admitted_urls.add(url)
-        return replace(service, origin=origin)
+def _with_origins(command: Apply, origins: dict[str, str]) -> Apply:
+    """Return a copy of a command in which the named services have the given origins."""
+    services = dict(command.services)
+    for name, origin in origins.items():
+        services[name] = replace(services[name], origin=origin)
+    return replace(command, services=services)
 
 
 def _stored_by(changes: list[EntryChange]) -> list[EntryChange]:

@@ -4,6 +4,8 @@ An *entry* is one declared service, worker, job, identity or trust rule. Its *so
 set of files that declares it. The *applicant* is the identity that sends the request.
 """
 
+from typing import Final
+
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationResult
 from waypost._protocol.native.declarations import (
@@ -17,6 +19,9 @@ from waypost._server.catalog.declarations import Applicant, stored_entry, stored
 from waypost._server.catalog.state import Catalog
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import namespace_of
+
+_WITH_MTLS: Final = DeclaredService(mtls="enforced")
+"""A ``wanted`` entry that makes ``shown_entry`` include the ``mtls`` setting of a service."""
 
 
 async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> ConfigurationResult:
@@ -36,7 +41,7 @@ async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> Conf
             continue
 
         # Export the ``mtls`` setting only for the services that enforce mutual TLS.
-        wanted = DeclaredService(mtls="enforced") if name in catalog.enforced else None
+        wanted = _WITH_MTLS if name in catalog.enforced else None
         if entry := shown_entry(catalog, key, wanted):
             changes.append(EntryChange(kind, name, "keep", source))
             entries[key] = entry

@@ -1,10 +1,14 @@
 """Refuse a change of access if a client could no longer do what it does now.
 
-The check has three steps:
+``access_loss`` computes the grants and tokens that the change takes away, called its *loss*. The
+loss is then compared with four groups of clients (see ``loss_effects``):
 
-1. ``access_loss`` computes the grants and tokens that the change takes away, called its *loss*.
-2. Every node compares that loss with its own clients (see ``loss_effects``).
-3. The instances and locks in the catalog are added, so they count even while their node is down.
+- *Connected* clients. Each node checks its own.
+- *Disconnected* providers, which have instances but no connection at the moment. They are found
+  through their sessions in the catalog, and may be unable to log in again.
+- *Moved* clients, which have recently *departed* from one node and are connected again. The new
+  node may not have seen yet which services they use, but the old node remembers that.
+- *Owners* of instances and locks in the catalog. They count even while their node is down.
 
 The result has one line of text for each affected client. It names the clients of all tenants, so
 only admins and viewers may receive it.
@@ -44,7 +48,7 @@ class Findings(msgspec.Struct, frozen=True):
     """The effect of a loss on the clients of one node."""
 
     lines: list[str]
-    """A description of each affected client."""
+    """A description of each connected client and disconnected provider that is affected."""
     wait_s: float
     """The time until the clients from before the node's restart have reconnected."""
     departed: dict[str, str] = {}
@@ -101,8 +105,10 @@ class InUseCheck:
             findings = await self._on_all_nodes(loss)
 
         lines = [line for finding in findings for line in finding.lines]
-        # Most clients that have moved are also listed by their new node, so they are a fallback.
-        lines = lines or first_lines(_moved_clients(findings))
+        if not lines:
+            # A moved client is usually in ``lines`` already, because its new node has seen the same
+            # requests. To avoid duplicates, list the moved clients only if there are no others.
+            lines = first_lines(_moved_clients(findings))
 
         owned = list[str]()
         async for name in cooperatively(loss.grants):
@@ -118,7 +124,7 @@ class InUseCheck:
             with suppress(Unavailable):
                 return msgspec.msgpack.decode(await self._channel.call(name, body), type=Findings)
             # The peer is unreachable, so only the sessions in the catalog show its clients.
-            lines = await self._disconnected(loss, name, connected=set())
+            lines = await self._disconnected(loss, name, live_sessions=set())
             return Findings(first_lines(lines), self._wait_s(node.peers.last_contact_ns(name)))
 
         others = sorted({*node.peers.serving, *node.catalog.sessions.nodes} - {node.name})
@@ -131,28 +137,26 @@ class InUseCheck:
         return encode(await self._on_this_node(loss, author=None))
 
     def _wait_s(self, since_ns: int) -> float:
-        """Return the time that clients still need to reconnect after an event. 0 means no event."""
-        if not since_ns:
+        """Return the time that clients still need to reconnect after an event at ``since_ns``."""
+        if not since_ns:  # There was no such event.
             return 0
         elapsed_s = (self._node.clock() - since_ns) / 1e9
         return max(0, RECONNECT_S - elapsed_s)
 
     async def _on_this_node(self, loss: Loss, author: Principal | None) -> Findings:
         """Find this node's clients that a loss affects, except for the author of the change."""
-        sessions = set[str]()
 
-        def is_other(principal: Principal | None, *_: str) -> bool:
-            """Select all clients but the author, and collect the connected sessions on the way."""
-            sessions.add(principal.session if principal else "")
+        def is_not_author(principal: Principal | None, _reason: str, _fingerprint: str) -> bool:
             return principal is None or principal is not author
 
+        live_sessions = self._clients.sessions()
         lines = list[str]()
         effects = LossEffects(self._registry, loss)
-        clients = [*self._clients.select(is_other), *self._clients.of_dns()]
+        clients = [*self._clients.select(is_not_author), *self._clients.of_dns()]
         async for client in cooperatively(clients):
             if effect := effects.on_client(client):
                 lines.append(f"{self._clients.describe(client)} and {effect}")
-        lines += await self._disconnected(loss, self._node.name, sessions)
+        lines += await self._disconnected(loss, self._node.name, live_sessions)
 
         departed = await self._departed(effects)
         connected = self._clients.connected_ids(loss.grants)
@@ -165,33 +169,38 @@ class InUseCheck:
             left += clients_of_tenant.items()
 
         departed = dict[str, str]()
-        async for key, client in cooperatively(left):
+        async for client_id, client in cooperatively(left):
             if effect := effects.on_client(client):
-                departed[key] = f"{client.identity} at {client.address} {effect}"
+                departed[client_id] = f"{client.identity} at {client.address} {effect}"
         return departed
 
-    async def _disconnected(self, loss: Loss, node: str, connected: set[str]) -> list[str]:
+    async def _disconnected(self, loss: Loss, node: str, live_sessions: set[str]) -> list[str]:
         """Describe the providers that have lost their connection to a node, and may be locked out.
 
         It is unknown which credentials such a provider uses. It is therefore listed if any token of
-        its identity ends, or if a fingerprint does. ``connected`` has the sessions to leave out.
+        its identity ends, or if a fingerprint does. ``live_sessions`` has the names of the sessions
+        whose providers are still connected.
         """
         catalog = self._node.catalog
+        if loss.fingerprint:
+            identities = set(catalog.identities.by_name)  # Any client may use the fingerprint.
+        else:
+            identities = set(loss.tokens.values())  # The identities whose tokens end
+
         lines = list[str]()
-        names = set(catalog.identities.by_name if loss.fingerprint else loss.tokens.values())
-        async for name in cooperatively(names):
-            if self._has_lost_session(name, node, connected):
+        async for name in cooperatively(identities):
+            if self._has_lost_session(name, node, live_sessions):
                 lines.append(
                     f"{name} has lost its connection to {node}, and may be unable to return"
                 )
         return lines
 
-    def _has_lost_session(self, identity: str, node: str, connected: set[str]) -> bool:
+    def _has_lost_session(self, identity: str, node: str, live_sessions: set[str]) -> bool:
         """Return True if an identity has instances in a session that is waiting on a node."""
         catalog = self._node.catalog
         prefix = session_of(identity, "")  # All session names of the identity start with this.
         for kind, name in catalog.owners.resources_of(identity):
-            if kind != SESSION or not name.startswith(prefix) or name in connected:
+            if kind != SESSION or not name.startswith(prefix) or name in live_sessions:
                 continue
             session = catalog.sessions.find(name)
             if session and session.node == node and session.held:

@@ -169,7 +169,7 @@ class Issuer:
             return self._signer(text, rule) if self.has_keys else ""
         return ""
 
-    def knows(self, text: str, rule: TrustRule) -> bool:
+    def has_signed(self, text: str, rule: TrustRule) -> bool:
         """Return True if a cached key has signed a JWT, even if its claims are invalid."""
         try:
             return self.has_keys and bool(self._signer(text, rule))
@@ -177,7 +177,12 @@ class Issuer:
             return isinstance(error, TokenExpired | InvalidClaim)
 
     def _signer(self, text: str, rule: TrustRule) -> str:
-        """Return the signing key's fingerprint or "". Raise ``Unauthenticated`` for a bad claim."""
+        """Return the fingerprint of the cached key that has signed a JWT, or "" if none has.
+
+        Raises:
+            Unauthenticated: The JWT is malformed, or has a bad claim. The subclasses
+                ``TokenExpired`` and ``InvalidClaim`` imply that the signature is valid.
+        """
         try:
             return self._try_keys(text, rule)
         except jwt.ExpiredSignatureError:

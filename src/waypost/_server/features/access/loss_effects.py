@@ -2,7 +2,8 @@
 
 An *effect* is the end of a sentence about the client, such as "would be revoked". It is "" if
 nothing would happen. A *need* is a permission that a client has used. It consists of an action and
-a name, such as resolving the service "orders" (see ``auth.needs``).
+a name, such as resolving the service "orders" (see ``auth.needs``). An action is a pair of a
+request kind and the verb that describes it in messages.
 """
 
 from waypost._protocol.access.credentials import ANYONE
@@ -65,6 +66,7 @@ class LossEffects:
         """Return an effect if the new security mode would refuse the client's connection."""
         new_mode = self._loss.new_mode
         is_unsecured = new_mode == "enforced" and self._clients.is_unsecured(client)
+        # Both "mixed" and "enforced" mode require TLS. The value is "" if the mode stays the same.
         lacks_tls = new_mode and client.insecure_reason == NO_TLS
         if not (is_unsecured or lacks_tls):
             return ""
@@ -142,7 +144,10 @@ def _describe_lost(need: Need) -> str:
 
 
 def _allows(catalog: FilteredCatalog, need: Need) -> bool:
-    """Return True if the identity for which a catalog is filtered has the permission ``need``."""
+    """Return True if the identity for which a catalog is filtered has the permission ``need``.
+
+    Permissions on keys and locks are defined for commands, so a sample command is tested for them.
+    """
     identity = catalog.identity
     action, name = need
     match action:

@@ -7,9 +7,13 @@ replaced to revoke them all.
 The inbound proxy in front of each instance polls for its admission. Each poll confirms the
 admission that the proxy applies, and reports the callers that it has seen. A service counts as
 enforced only once all of its proxies have confirmed.
+
+An instance is *unreported* if it has a proxy, but this node has no current list of its callers. It
+is *lost* if it is no longer registered, but may still be running.
 """
 
 import asyncio
+import enum
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -46,8 +50,8 @@ from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.errors import CutOff, Rejected
 from waypost.model import ServiceName
 
-_RECENT_NS: Final = 6 * RELAY_NS
-"""The age from which a report may lack callers. It outlasts a failover to another node."""
+_STALE_NS: Final = 6 * RELAY_NS
+"""The age from which a report no longer counts as current. It outlasts a proxy's failover."""
 _REPORT_WAIT_NS: Final = 2 * RELAY_NS
 """How long to wait for a missing report, because the instance or this node may be new."""
 _POLL_S: Final = 0.5
@@ -68,13 +72,24 @@ class _CachedStamps(NamedTuple):
     stamps: dict[str, str]
 
 
+class _Progress(enum.Enum):
+    """How far an instance has followed the current admission of its service."""
+
+    UNCONFIRMED = enum.auto()
+    """The instance has not confirmed whether mutual TLS is enforced."""
+    OUTDATED = enum.auto()
+    """The instance enforces mutual TLS, but with an older admission."""
+    DONE = enum.auto()
+    """The instance has nothing left to confirm."""
+
+
 class _Tally(NamedTuple):
     """A comparison of the reports of a service's instances with its current admission."""
 
     unconfirmed: list[str]
-    """The ids of the instances that have not confirmed whether mutual TLS is enforced."""
+    """The ids of the instances whose progress is ``UNCONFIRMED``."""
     outdated: list[str]
-    """The ids of the instances that enforce mutual TLS, but with an older admission."""
+    """The ids of the instances whose progress is ``OUTDATED``."""
     reports: list[InboundReport]
     """The reports of the registered instances."""
     total: int
@@ -105,7 +120,8 @@ class ServiceProtection:
             raise CutOff("This node has no quorum, so its grants may be outdated. Try another.")
 
         service = report.service
-        if (await self._admission(service)).digest == report.known:
+        applied_digest = report.known
+        if (await self._admission(service)).digest == applied_digest:
             return None
         await self._node.barrier()  # The proxy may have a newer admission from another node.
         return await self._admission(service)
@@ -164,14 +180,14 @@ class ServiceProtection:
 
         ``new_grants`` has the grants that the same change gives to identities.
         """
-        instances, unknown = await self._await_reports(service)
+        instances, unreported = await self._await_reports(service)
         lines = list[str]()
 
         async for instance, _, is_lost in cooperatively(instances):
             if not has_mutual_tls(instance):
                 runs = "was lost, but may still run" if is_lost else "runs"
                 lines.append(f"the instance {instance.id} {runs} without --mtls")
-            elif instance.id in unknown:
+            elif instance.id in unreported:
                 lines.append(f"the instance {instance.id} has not reported its callers")
 
         granted = {
@@ -189,30 +205,30 @@ class ServiceProtection:
         return f"Enforcing {service} would cut off callers: {listed}. {fix}"
 
     async def _await_reports(self, service: ServiceName) -> tuple[list[Reported], set[str]]:
-        """Return a service's instances, and the ids of those that report no callers in time."""
+        """Wait briefly for missing reports. Return the instances, and the unreported ones' ids."""
         ends_ns = self._node.clock() + _REPORT_WAIT_NS
         while True:
             instances = await list_cooperatively(self._reports.instances_of(service))
-            unknown = set(await self._unreported(instances))
-            if not unknown or self._node.clock() >= ends_ns:
-                return instances, unknown
+            unreported = set(await self._unreported_ids(instances))
+            if not unreported or self._node.clock() >= ends_ns:
+                return instances, unreported
             await asyncio.sleep(_POLL_S)
 
-    async def _unreported(self, instances: list[Reported]) -> list[str]:
+    async def _unreported_ids(self, instances: list[Reported]) -> list[str]:
         return [
             reported.instance.id
             async for reported in cooperatively(instances)
-            if self._lacks_callers(reported)
+            if self._is_unreported(reported)
         ]
 
-    def _lacks_callers(self, reported: Reported) -> bool:
-        """Return True if the current callers of a registered inbound proxy are unknown."""
+    def _is_unreported(self, reported: Reported) -> bool:
+        """Return True if a registered instance has a proxy, but no current list of callers."""
         if reported.is_lost or not has_mutual_tls(reported.instance):
             return False
         received = reported.received
         if received is None or not received.has_callers:
             return True
-        return self._node.clock() - received.at_ns >= _RECENT_NS
+        return self._node.clock() - received.at_ns >= _STALE_NS
 
     async def state_of(self, service: ServiceName) -> Protection:
         """Return the state of a service, without the parts that the principal may not see."""
@@ -221,12 +237,15 @@ class ServiceProtection:
         unconfirmed, outdated, reports, total = await _tally(instances, admission)
 
         is_shown = may_inspect(effective_identity(PRINCIPAL.get()), service)
-        unreported = await self._unreported(instances)
+        unreported = await self._unreported_ids(instances)
         bypasses = {port for report in reports for port in report.bypasses}
+
+        # The setting is what an operator has asked for. It is in effect once all proxies confirm.
+        is_set_to_enforced = admission.is_enforced
         return Protection(
             service,
-            setting="enforced" if admission.is_enforced else "optional",
-            is_enforced=admission.is_enforced and not unconfirmed,
+            setting="enforced" if is_set_to_enforced else "optional",
+            is_enforced=is_set_to_enforced and not unconfirmed,
             protected=len(reports),
             unprotected=total - len(reports),
             unconfirmed=unconfirmed[:_IDS_MAX],
@@ -263,18 +282,39 @@ class ServiceProtection:
         return [SeenCaller(name, verdict, ago_s) for (name, verdict), ago_s in listed]
 
     def _verdict_on(self, caller: ReportedCaller, admission: Admission) -> Verdict | None:
-        """Judge a reported caller by the current grants.
-
-        The result is None for a certificate that has not been used since its revocation.
-        """
-        if not caller.stamp:
+        """Judge a reported caller by the current grants. Return None if it should not be listed."""
+        if not caller.stamp:  # The caller has presented no certificate.
             return "plaintext"
         if admission.stamps.get(caller.name) == caller.stamp:
             return "verified"
+
+        # The certificate of an identity that the catalog does not store contains ``NO_STAMP``.
         identity = self._node.catalog.identities.by_name.get(caller.name)
-        if caller.stamp == NO_STAMP or (identity and identity.stamp == caller.stamp):
+        is_unrevoked = caller.stamp == NO_STAMP or (identity and identity.stamp == caller.stamp)
+        if is_unrevoked:
             return "no grant"
-        return None if caller.was_verified else "revoked"
+
+        # The certificate is revoked. If it was still valid at its last call, nobody uses it now.
+        if caller.was_verified:
+            return None
+        return "revoked"
+
+
+def _progress_of(reported: Reported, admission: Admission, digest: bytes) -> _Progress:
+    """Compare an instance's latest report with the current admission, which has this digest."""
+    if reported.received is None:
+        must_report = admission.is_enforced or has_mutual_tls(reported.instance)
+        return _Progress.UNCONFIRMED if must_report else _Progress.DONE
+
+    # ``enforced_at`` is the revision at which the enforcement began, or 0 if there is none.
+    report = reported.received.report
+    if report.enforced_at != admission.enforced_at:
+        return _Progress.UNCONFIRMED
+
+    applied_digest = report.known
+    if admission.is_enforced and applied_digest != digest:
+        return _Progress.OUTDATED
+    return _Progress.DONE
 
 
 async def _tally(instances: list[Reported], admission: Admission) -> _Tally:
@@ -284,13 +324,12 @@ async def _tally(instances: list[Reported], admission: Admission) -> _Tally:
     digest = admission.digest
     total = 0
 
-    async for instance, received, is_lost in cooperatively(instances):
-        if received is None:
-            if admission.is_enforced or has_mutual_tls(instance):
-                unconfirmed.append(instance.id)
-        elif received.report.enforced_at != admission.enforced_at:
+    async for reported in cooperatively(instances):
+        instance, received, is_lost = reported
+        progress = _progress_of(reported, admission, digest)
+        if progress is _Progress.UNCONFIRMED:
             unconfirmed.append(instance.id)
-        elif admission.is_enforced and received.report.known != digest:
+        elif progress is _Progress.OUTDATED:
             outdated.append(instance.id)
 
         if not is_lost:
@@ -303,9 +342,12 @@ async def _tally(instances: list[Reported], admission: Admission) -> _Tally:
 def _reported_callers(
     instances: list[Reported], now_ns: int
 ) -> Iterator[tuple[ReportedCaller, int]]:
-    """Yield each caller with the seconds since its last call, including a late report's delay."""
+    """Yield each caller with the seconds since its last call.
+
+    A current report is taken as it is. For a stale one, the time since it became stale is added.
+    """
     for _, received, _ in instances:
         if received is not None:
-            late_s = max(0, now_ns - received.at_ns - _RECENT_NS) // 10**9
+            stale_s = max(0, now_ns - received.at_ns - _STALE_NS) // 10**9
             for caller in received.report.callers:
-                yield caller, caller.ago_s + late_s
+                yield caller, caller.ago_s + stale_s

@@ -16,7 +16,13 @@ import contextvars
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from waypost._protocol.access.mutual_tls import LIFETIME_S, OVERDUE_S, Admission, has_mutual_tls
+from waypost._protocol.access.mutual_tls import (
+    LIFETIME_S,
+    OVERDUE_S,
+    Admission,
+    InboundReport,
+    has_mutual_tls,
+)
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.access.inbound_reports import RELAY_NS, InboundReports, Reported
 from waypost._server.registry.node import Node
@@ -30,6 +36,7 @@ _OVERDUE: Final = (
     "A certificate for mutual TLS of {0}. The log of 'waypost run' says why the instance cannot "
     "renew it."
 )
+"""``{0}`` is a service with a note, such as "orders expires in 1.5 days"."""
 _UNCONFIRMED: Final = (
     "Mutual TLS for {0} is not confirmed. These instances may admit or refuse the wrong "
     "callers. Check that they run with --mtls and reach the registry, or stop them."
@@ -41,6 +48,14 @@ _NOT_ENFORCED: Final = (
 
 _Behind = dict[tuple[InstanceId, bytes], int]
 """The time since which an instance has been behind, by its id and the digest that it reports."""
+
+
+def _overdue_note(reports: list[InboundReport]) -> str:
+    """Say when the oldest certificate expires if its renewal is overdue, or else return ""."""
+    age_s = max((report.certificate_age_s for report in reports), default=0)
+    if age_s < OVERDUE_S:
+        return ""
+    return f"expires in {max(0, LIFETIME_S - age_s) / 86_400:.1f} days"
 
 
 class ProtectionProblems:
@@ -101,9 +116,8 @@ class ProtectionProblems:
             reports = [
                 received.report for _, received, is_lost in instances if received and not is_lost
             ]
-            age_s = max((report.certificate_age_s for report in reports), default=0)
-            if age_s >= OVERDUE_S:
-                overdue[service] = f"expires in {max(0, LIFETIME_S - age_s) / 86_400:.1f} days"
+            if note := _overdue_note(reports):
+                overdue[service] = note
 
             admission = await self._admission_of(service)
             if lagging := await self._find_behind(service, instances, admission):

@@ -44,8 +44,8 @@ class _Refusal(NamedTuple):
 
     last_s: float
     """The time of the latest refusal."""
-    counts_from_s: float
-    """The time from which a refusal counts although the identity has a valid token."""
+    grace_ends_s: float
+    """The end of the grace period, in which a refusal is ignored if there is a valid token."""
     valid_until_ms: float
     """The end of the identity's tokens at the last refusal. A later end means a new token."""
 
@@ -84,10 +84,10 @@ class RefusedLogins:
         if before is None and not self._shares.take(name):
             return  # There is no room to track another identity of this tenant.
 
-        counts_from_s = now_s + grace_s
+        grace_ends_s = now_s + grace_s
         if before is not None:  # The grace period runs from the first refusal.
-            counts_from_s = min(counts_from_s, before.counts_from_s)
-        self._refusals[name] = _Refusal(now_s, counts_from_s, self._valid_until_ms(name))
+            grace_ends_s = min(grace_ends_s, before.grace_ends_s)
+        self._refusals[name] = _Refusal(now_s, grace_ends_s, self._valid_until_ms(name))
 
     def _valid_until_ms(self, name: str) -> float:
         """Return the cluster time at which an identity's last token expires.
@@ -125,7 +125,7 @@ class RefusedLogins:
                 self._shares.add(name, -1)
             elif is_locked_out:
                 locked_out.append(name)
-            elif refusal.last_s >= refusal.counts_from_s:
+            elif refusal.last_s >= refusal.grace_ends_s:
                 refused.append(name)
 
         problems = [] if self._node.is_cut_off else _describe(locked_out, refused)

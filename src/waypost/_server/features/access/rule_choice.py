@@ -12,6 +12,9 @@ may contain a copy of another rule's key. The choice therefore follows two princ
 For example, rule A is older than rule B, and only B has the key K. The first login with K must wait
 for A's current keys, to confirm that A lacks K. Later logins with K go to B directly, even if A's
 issuer is down or has copied K.
+
+A rule's ``since`` is the serial number at which it was added or last widened. A lower number means
+an older rule. No two rules have the same number, so a precedent also uses it to identify a rule.
 """
 
 import hashlib
@@ -42,6 +45,9 @@ def choose(
 ) -> Choice | None:
     """Return the rule that gets a login, or None if the results so far do not justify any.
 
+    A rule that is in neither ``signers`` nor ``lacking`` may still turn out to have the key. Until
+    that is known, it blocks all rules that come after it.
+
     Args:
         candidates: The rules that match the JWT's issuer, audience and claims.
         signers: The fingerprint of the signing key, by the name of each rule that accepts the JWT.
@@ -54,18 +60,25 @@ def choose(
 
         ahead = [other for other, _ in candidates if _comes_before(other, rule, key)]
         if all(other.name in lacking for other in ahead):
+            # ``ahead`` can include newer rules that have a precedent. Only a win over an older rule
+            # is recorded.
             older = [other for other in ahead if other.since < rule.since]
-            return Choice(rule, match, tuple(_precedent(other, key) for other in older))
+            return Choice(rule, match, tuple(_precedent(loser, key) for loser in older))
     return None
 
 
-def _comes_before(rule: TrustRule, other: TrustRule, key: str) -> bool:
-    """Return True if ``rule`` has priority over ``other`` for a key, by precedent or by age."""
-    if _precedent(rule, key) in other.precedents:
+def _comes_before(first: TrustRule, second: TrustRule, key: str) -> bool:
+    """Return True if ``first`` has priority over ``second`` for a key, by precedent or by age."""
+    if _has_won_over(winner=second, loser=first, key=key):
         return False
-    return rule.since < other.since or _precedent(other, key) in rule.precedents
+    return first.since < second.since or _has_won_over(winner=first, loser=second, key=key)
 
 
-def _precedent(older: TrustRule, key: str) -> str:
-    """Return the digest that records that the rule ``older`` did not have a key."""
-    return hashlib.sha256(f"{older.since} {key}".encode()).hexdigest()[:16]
+def _has_won_over(*, winner: TrustRule, loser: TrustRule, key: str) -> bool:
+    """Return True if ``winner`` got an earlier login with a key because ``loser`` lacked it."""
+    return _precedent(loser, key) in winner.precedents
+
+
+def _precedent(loser: TrustRule, key: str) -> str:
+    """Return the digest with which a winning rule records that ``loser`` did not have a key."""
+    return hashlib.sha256(f"{loser.since} {key}".encode()).hexdigest()[:16]

@@ -4,8 +4,8 @@ If a new registry has a secret or a public address, it enables authentication be
 clients. An unauthenticated client therefore cannot make itself an admin. A new cluster is
 secured if any initial member requires it, and the bootstrap responses tell all other nodes to wait.
 
-If the registry already exists and does not require authentication, the node fails to start. One
-node's options must not change the behavior of a cluster that is already running.
+If such a node finds an existing registry that does not require authentication, it fails to start.
+One node's options must not change the behavior of a cluster that is already running.
 """
 
 import asyncio
@@ -27,14 +27,21 @@ _OPEN: Final = (
 
 
 async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> None:
-    """Wait until the registry requires authentication.
+    """Wait until the registry requires authentication, if this node has to wait for that.
 
-    A node that created a secured registry, or joined it before it was secured, waits regardless of
-    its options. If ``may_be_open`` is set, it also accepts a registry that an operator has opened
-    since.
+    A node has to wait (``startup.waits_until_secured``) in two cases:
+
+    - Its own options require a secured registry.
+    - It has created a registry that is secured from the start, or has joined that registry before
+      authentication was enabled (``startup.bootstraps_secured``).
+
+    Args:
+        registry: The registry of the starting node.
+        may_be_open: True if the node's own options do not require a secured registry. The node
+            then also accepts a registry that was secured, and that an operator has opened again.
 
     Raises:
-        Invalid: The registry already exists and does not require authentication.
+        Invalid: The node has to wait, but the registry already exists and is open.
     """
     node = registry.node
 
@@ -43,15 +50,19 @@ async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> No
 
     last_warning = ""
     while node.startup.waits_until_secured:
-        identities = node.catalog.identities
         if is_acceptable():
             node.mark_secured()
             return
+
+        # If either branch below succeeds, the next round of the loop notices that and returns.
+        was_access_ever_changed = bool(node.catalog.identities.revision)
         try:
-            has_access_settings = bool(identities.revision)
-            if node.startup.bootstraps_secured and not has_access_settings:
+            if node.startup.bootstraps_secured and not was_access_ever_changed:
+                # Several nodes may send this command. With ``is_first``, the catalog ignores it if
+                # access has been changed in the meantime.
                 await registry.write([SetAccess(is_enforced=True, is_first=True)])
             else:
+                # This node's catalog may be stale, so catch up before refusing to start.
                 await node.barrier()
                 if not is_acceptable():
                     raise Invalid(_OPEN, field="access")

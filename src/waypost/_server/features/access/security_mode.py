@@ -83,6 +83,8 @@ class SecurityMode:
             )
 
         if node.catalog.mode == "enforced":
+            # A registry that was enforced from its start has never recorded ``Secure``, and would
+            # skip mixed mode without it.
             await commit(self._registry, SetAccess(is_enforced=False), Secure(node.fingerprint))
         else:
             await commit(self._registry, Reopen())
@@ -109,7 +111,7 @@ class SecurityMode:
         if request.operation == "invite":
             security.require_joinable()
             await commit(self._registry, PutInvite(request.sha256, request.name, INVITE_MS))
-        else:
+        else:  # "finish-rotation"
             await self._in_use.require_harmless(FinishRotation(), anyway=request.anyway)
             await commit(self._registry, FinishRotation())
         return []

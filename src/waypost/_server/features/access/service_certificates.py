@@ -4,6 +4,7 @@ Any node can sign, without a write or a quorum, because the CA is derived from t
 """
 
 import datetime
+from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
@@ -22,18 +23,21 @@ from waypost._server.registry.node import Node
 from waypost.errors import Rejected, Unavailable
 from waypost.model import validate_service
 
+_NOT_SECURED: Final = (
+    "Mutual TLS needs a secured registry. Run 'waypost secure' and then 'waypost secure --enforce'."
+)
+
 
 def require_secured(node: Node) -> None:
     """Raise ``Rejected`` unless the registry has a cluster secret and enforces its grants."""
     if node.catalog.mode != "enforced" or not node.fingerprint:
-        raise Rejected(
-            "Mutual TLS needs a secured registry. Run 'waypost secure' and then 'waypost secure "
-            "--enforce'."
-        )
+        raise Rejected(_NOT_SECURED)
 
 
 async def sign(node: Node, request: SignRequest) -> Signed:
     """Return a certificate for the current principal.
+
+    If the request names no service, the certificate can only be used to call other services.
 
     Raises:
         Rejected: The registry has no cluster secret, or does not enforce its grants.
@@ -47,10 +51,10 @@ async def sign(node: Node, request: SignRequest) -> Signed:
 
     # Signing is allowed in a lower mode than "enforced", so that running programs can still renew
     # their certificates after 'waypost secure --back'. It is refused only without a secret, or for
-    # a service in open mode, which does not check grants. ``require_secured`` raises that error.
+    # a service in open mode, which does not check grants.
     if keys.present is None or (service and node.catalog.mode == "open"):
-        require_secured(node)
-    if keys.present is None or node.catalog.trust.fingerprint not in ("", keys.fingerprint):
+        raise Rejected(_NOT_SECURED)
+    if node.catalog.trust.fingerprint not in ("", keys.fingerprint):
         raise Unavailable("This node has an outdated cluster secret. Try another node.")
 
     identity = Identity(ANYONE, Grants(), generation=0) if principal is None else principal.identity

@@ -60,7 +60,7 @@ class SignatureChecks:
         """The logins in progress, plus the checks of canceled logins that are still queued."""
         self._queue = FairQueue[_QueuedCheck]()
         self._paid_until_s = 0.0
-        """The event loop time at which the checks have used up their share of the CPU time.
+        """The event loop time at which the CPU time of the past checks will be paid off.
 
         Each check moves this time forward. With a share of 25%, a check of 1 ms adds 4 ms. The
         queue pauses while this time is more than ``_BURST_S`` in the future.

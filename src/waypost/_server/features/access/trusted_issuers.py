@@ -8,11 +8,19 @@ A JWT is verified in up to two stages:
 
 A *candidate* is a rule whose issuer and claims match a JWT, before the signature is checked. A
 rule's *key source* says where its keys come from, and several rules may share one.
+
+Keys are public, so several sources may contain the key that has signed a JWT. Normally, the oldest
+candidate with that key gets the login (see ``rule_choice``). A newer candidate must therefore wait
+until up-to-date keys show that the older ones lack the key.
+
+The module ``issuers`` is imported only where it is used. It needs the JWT libraries, which load
+slowly and which most nodes never use. ``IssuerCache.begin_import`` loads it in a thread.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -46,8 +54,20 @@ def _has_audience(claims: dict[str, Any], audience: str) -> bool:
     return audience in claimed if isinstance(claimed, list) else audience == claimed
 
 
+def _match(rule: TrustRule, payload: dict[str, Any]) -> Candidate | NearMiss:
+    """Compare the claims of a JWT with those that a rule requires."""
+    claims = select_claims(payload, ["sub", *dict(rule.globs)])
+    match = match_claims(rule, claims)
+    if isinstance(match, Match):
+        return Candidate(rule, match)
+    return NearMiss(rule, claims, match.unmet)
+
+
 def _one_per_source(claims: dict[str, Any], candidates: list[Candidate]) -> list[Candidate]:
-    """Keep one candidate per key source: the first with the JWT's audience, or else the first."""
+    """Keep one candidate per key source: the first with the JWT's audience, or else the first.
+
+    Rules with one source have the same keys, so the others would only repeat its signature check.
+    """
 
     def lacks_audience(candidate: Candidate) -> bool:
         return not _has_audience(claims, candidate.rule.audience)
@@ -73,6 +93,17 @@ class _Refusal(NamedTuple):
     rule: TrustRule
     match: Match
     error: WaypostError
+
+
+@dataclass
+class _Results:
+    """The results of the signature checks that have ended for one login."""
+
+    signers: dict[str, str] = field(default_factory=dict[str, str])
+    """The fingerprint of the signing key, by the name of each rule that accepts the JWT."""
+    lacking: set[str] = field(default_factory=set[str])
+    """The names of the rules whose keys are up to date, and have not signed the JWT."""
+    refusals: list[_Refusal] = field(default_factory=list[_Refusal])
 
 
 def _likelihood(login: _Login, refusal: _Refusal) -> tuple[bool, ...]:
@@ -104,7 +135,8 @@ class TrustedIssuers:
 
         Raises:
             Unauthenticated: No rule accepts the JWT.
-            Unavailable: The issuer's keys cannot be loaded, or those of a rule that may own them.
+            Unavailable: The issuer's keys cannot be loaded. Or a rule accepts the JWT, but it is
+                unknown whether a rule with higher priority has the signing key too.
             Overloaded: The account ``sender`` has too many logins in progress, and no cached key
                 has signed the JWT.
         """
@@ -123,17 +155,19 @@ class TrustedIssuers:
         """Split the rules of a JWT's issuer into those that match its claims and the others."""
         candidates = list[Candidate]()
         misses = list[NearMiss]()
-        for rule in oldest_first(self._node.catalog.identities.rules.values()):
-            if claimed_issuer(payload) != rule.issuer:
-                continue
+        for rule in self._rules_of_issuer(payload):
             await pause()  # Let other requests run.
-            claims = select_claims(payload, ["sub", *dict(rule.globs)])
-            match = match_claims(rule, claims)
-            if isinstance(match, Match):
-                candidates.append(Candidate(rule, match))
+            result = _match(rule, payload)
+            if isinstance(result, Candidate):
+                candidates.append(result)
             else:
-                misses.append(NearMiss(rule, claims, match.unmet))
+                misses.append(result)
         return candidates, misses
+
+    def _rules_of_issuer(self, payload: dict[str, Any]) -> list[TrustRule]:
+        """Return the rules of the issuer that a JWT names, oldest first."""
+        rules = oldest_first(self._node.catalog.identities.rules.values())
+        return [rule for rule in rules if claimed_issuer(payload) == rule.issuer]
 
     async def identity_of(self, text: str) -> str:
         """Return the identity that a JWT would log in as, or "" if no cached key accepts it."""
@@ -154,27 +188,29 @@ class TrustedIssuers:
         with suppress(Unauthenticated):
             validate_jwt_size(text)
             payload = unverified_claims(text)
+            candidates = _one_per_source(payload, await self._candidates_with_audience(payload))
 
-            candidates = list[Candidate]()
-            for rule in oldest_first(self._node.catalog.identities.rules.values()):
-                if claimed_issuer(payload) != rule.issuer:
-                    continue
-                if not _has_audience(payload, rule.audience):
-                    continue
-                await pause(Priority.INPUT)
-                match = match_claims(rule, select_claims(payload, ["sub", *dict(rule.globs)]))
-                if isinstance(match, Match):
-                    candidates.append(Candidate(rule, match))
-
-            candidates = _one_per_source(payload, candidates)
             for rule, _ in candidates:
                 issuer = self._issuers.find(rule)
                 key = issuer.accepting_key(text, rule) if issuer else ""
-                # Cached keys may be old, so they cannot show that another rule lacks this key.
-                choice = choose(candidates, {rule.name: key}, lacking=()) if key else None
-                if choice:
+                if not key:
+                    continue
+                # The cached keys of the other rules may be old, so none of them counts as lacking
+                # the key. This rule thus wins only if no other candidate has priority over it.
+                if choice := choose(candidates, signers={rule.name: key}, lacking=()):
                     return choice
         return None
+
+    async def _candidates_with_audience(self, payload: dict[str, Any]) -> list[Candidate]:
+        """Return the candidates for the quick check, which ignores rules for other audiences."""
+        candidates = list[Candidate]()
+        for rule in self._rules_of_issuer(payload):
+            if _has_audience(payload, rule.audience):
+                await pause(Priority.INPUT)  # Let other requests run.
+                result = _match(rule, payload)
+                if isinstance(result, Candidate):
+                    candidates.append(result)
+        return candidates
 
     async def _payload_of(self, text: str, sender: str) -> dict[str, Any]:
         """Return the unverified claims of a JWT, or raise ``Unauthenticated``."""
@@ -184,6 +220,7 @@ class TrustedIssuers:
                     self._node, "No trust rule matches, because none exists. Add one."
                 )
             validate_jwt_size(text)
+            # All logins share the import, so canceling this one must not cancel it.
             await asyncio.shield(self._issuers.begin_import())
             from waypost._server.features.access.issuers import unverified_claims
 
@@ -207,7 +244,7 @@ class TrustedIssuers:
             return not_admitted(self._node, message)
 
         # Only a client whose JWT is genuine learns which of its claims does not match.
-        is_genuine = partial(self._issuers.of_rule(miss.rule).knows, login.text, miss.rule)
+        is_genuine = partial(self._issuers.of_rule(miss.rule).has_signed, login.text, miss.rule)
         if await login.in_turn(is_genuine):
             self._log.write(login.sender, miss.for_log(), miss.rule.name)
             message = miss.for_client()
@@ -217,52 +254,64 @@ class TrustedIssuers:
 
     async def _choose(self, login: _Login, candidates: list[Candidate]) -> Choice:
         """Try all sources of keys at once, and wait only for those that can change the choice."""
-        # Only these rules can get the login. The others are tried to explain a refusal.
-        rivals = [
+        # Only the rules with the JWT's audience can get the login. The others are tried only to
+        # explain a refusal.
+        eligible = [
             candidate
             for candidate in candidates
             if _has_audience(login.payload, candidate.rule.audience)
         ]
-        signers = dict[str, str]()  # The fingerprint of the signing key, by accepting rule.
-        lacking = set[str]()  # The rules whose current keys have not signed the JWT.
-        refusals = list[_Refusal]()
 
-        async def attempt(rule: TrustRule, match: Match) -> None:
-            issuer = self._issuers.of_rule(rule)
-            try:
-                signers[rule.name] = await issuer.verify(login.text, rule, login.in_turn)
-            except (Unauthenticated, Unavailable) as error:
-                refusals.append(_Refusal(rule, match, error))
-                has_valid_signature = isinstance(error, TokenExpired | InvalidClaim)
-                if issuer.is_current and not has_valid_signature:
-                    lacking.add(rule.name)
-
-        attempts = {asyncio.create_task(attempt(rule, match)) for rule, match in candidates}
+        results = _Results()
+        checks = {
+            asyncio.create_task(self._check(login, candidate, results)) for candidate in candidates
+        }
         try:
-            while attempts:
-                done, attempts = await asyncio.wait(attempts, return_when=asyncio.FIRST_COMPLETED)
+            while checks:
+                done, checks = await asyncio.wait(checks, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     task.result()  # Raise any unexpected error.
-                if choice := choose(rivals, signers, lacking):
+                if choice := choose(eligible, results.signers, results.lacking):
                     return choice
         finally:
-            for task in attempts:
+            for task in checks:
                 task.cancel()
+        raise self._no_choice(login, eligible, results)
 
-        has_expired = any(isinstance(refusal.error, TokenExpired) for refusal in refusals)
-        if signers and not has_expired:
-            # A rule accepts the JWT, but one that comes before it is not known to lack the key.
-            names = ", ".join(repr(rule.name) for rule, _ in rivals if rule.name not in lacking)
+    async def _check(self, login: _Login, candidate: Candidate, results: _Results) -> None:
+        """Verify a JWT with the keys of one candidate, and add the result to ``results``."""
+        rule, match = candidate
+        issuer = self._issuers.of_rule(rule)
+        try:
+            results.signers[rule.name] = await issuer.verify(login.text, rule, login.in_turn)
+        except (Unauthenticated, Unavailable) as error:
+            results.refusals.append(_Refusal(rule, match, error))
+            has_valid_signature = isinstance(error, TokenExpired | InvalidClaim)
+            if issuer.is_current and not has_valid_signature:
+                results.lacking.add(rule.name)
+
+    def _no_choice(
+        self, login: _Login, eligible: list[Candidate], results: _Results
+    ) -> WaypostError:
+        """Log why no candidate gets a login, and return the error for its client."""
+        # Rules can differ in their leeway, so a JWT that one rule accepts may have expired for
+        # another. The expiry is then reported, because the client can fix it.
+        has_expired = any(isinstance(refusal.error, TokenExpired) for refusal in results.refusals)
+        if results.signers and not has_expired:
+            # A rule accepts the JWT, but a rule with higher priority may have the same key.
+            undecided = [rule.name for rule, _ in eligible if rule.name not in results.lacking]
+            names = ", ".join(map(repr, undecided))
             reason = f"Its key may belong to any of the trust rules {names}."
             fix = "Repair their keys, or give each rule its own audience."
-            self._log.write(login.sender, f"{reason} {fix}", signed_for=min(signers))
-            raise Unavailable(
+            # The line counts toward the log limit of one accepting rule, and always the same one.
+            self._log.write(login.sender, f"{reason} {fix}", signed_for=min(results.signers))
+            return Unavailable(
                 "Another trust rule may own the JWT's key. Ask an admin to check the node's log."
             )
 
-        likeliest = max(refusals, key=partial(_likelihood, login))
+        likeliest = max(results.refusals, key=partial(_likelihood, login))
         self._report(login, likeliest.rule, likeliest.match, likeliest.error)
-        raise likeliest.error
+        return likeliest.error
 
     def _report(self, login: _Login, rule: TrustRule, match: Match, error: WaypostError) -> None:
         """Log why a rule has refused a JWT, and notify ``on_expired_jwt`` if it has expired."""

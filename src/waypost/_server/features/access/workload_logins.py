@@ -1,16 +1,20 @@
 """Exchange the JWT of a workload for a short-lived token.
 
-A login normally receives a *shared token*. Cluster time is divided into periods of a third of the
-trust rule's token lifetime. All logins of one subject in one period receive the same token, which
-is derived from the cluster secret. Only the first of them writes to the log, so the stored state
-does not grow with the number of replicas or logins.
+A trust rule accepts the JWT and extracts a *name* from its claims. The workload then has the
+*identity* ``name@rule``. The *subject* is the claim ``sub``. Several subjects can share a name.
 
-A Consul client receives its own random token instead, because it logs out when it stops. If its
-identity has reached the limit on tokens, it falls back to a shared token. This can happen because
-Nomad does not always log out, and an abandoned token cannot be told from an idle one.
+A login receives one of three kinds of token:
 
-A token records the claims that its rule has accepted. Several subjects can map to one identity, and
-a change of the rule then ends only the tokens whose claims no longer match.
+1. A *shared token with claims* is the normal case. Cluster time is divided into periods of a third
+   of the rule's token lifetime. The token is derived from the cluster secret, the period and the
+   accepted claims, including the subject. All replicas of a workload thus receive the same token,
+   and only the first login in a period writes to the log. The token records its claims, so that a
+   change of the rule ends only the tokens that no longer match.
+2. A *shared token without claims* is the same for all subjects of an identity. It is the fallback
+   if the claims are too large, or if the identity has too many tokens.
+3. An *own token* is random. A Consul client receives one, because it logs out when it stops. If its
+   identity has too many tokens, it falls back to a shared one. This can happen because Nomad does
+   not always log out, and an abandoned token cannot be told from an idle one.
 
 A node without a quorum cannot store a token, but no token expires there either. The node therefore
 returns the subject's latest shared token, so that workloads can still start and read.
@@ -43,8 +47,8 @@ _PERIODS: Final = 3
 """The number of periods in a lifetime. A token therefore lasts at least two thirds of it."""
 RECORDED_BYTES_MAX: Final = 1_024
 """The maximum size of the claims that a token records. A GitHub workflow needs about 200."""
-SEPARATE_TOKENS_MAX: Final = 32
-"""The maximum number of shared tokens per identity that record their claims.
+SHARED_TOKENS_MAX: Final = 32
+"""The number of shared tokens from which an identity gets no more shared tokens with claims.
 
 Further logins all share one token without claims, so any number of subjects can map to an identity.
 """
@@ -54,8 +58,9 @@ class _Login(NamedTuple):
     """A login whose JWT a trust rule has accepted."""
 
     rule: TrustRule
+    """The rule ``as_issued``, which omits the fields that logins change."""
     precedents: tuple[str, ...]
-    """The precedents that the login adds to the rule (see ``rule_choice``)."""
+    """Records that older rules lack the JWT's key, to store with the rule (see ``rule_choice``)."""
     name: str
     """The name that the rule has extracted from the claims. The identity is ``name@rule``."""
     subject: str
@@ -68,9 +73,13 @@ def current_workload() -> Principal | None:
     return principal if principal is not None and rule_name_of(principal.identity.name) else None
 
 
+def _period_ms(rule: TrustRule) -> int:
+    return rule.lifetime_ms // _PERIODS
+
+
 def _span_ms(rule: TrustRule) -> int:
     """Return the time from the start of a period until its shared token expires."""
-    return rule.lifetime_ms // _PERIODS * _PERIODS
+    return _PERIODS * _period_ms(rule)
 
 
 class WorkloadLogins:
@@ -114,7 +123,7 @@ class WorkloadLogins:
         shared_tokens = (
             sum(credential.is_shared for credential in stored.credentials) if stored else 0
         )
-        if shared_tokens < SEPARATE_TOKENS_MAX:
+        if shared_tokens < SHARED_TOKENS_MAX:
             with suppress(Rejected):
                 return await self._issue(login, claims, is_shared=True)
         return await self._issue(login, {}, is_shared=True)
@@ -200,20 +209,20 @@ class WorkloadLogins:
                 )
         return problems
 
-    def _latest_token(self, rule: TrustRule, name: str, claims: Claims) -> str:
+    def _latest_token(self, rule: TrustRule, identity: str, claims: Claims) -> str:
         """Return the newest shared token of a subject in the catalog, or "" if it has none."""
-        identity = self._node.catalog.identities.by_name.get(name)
-        for stored in reversed(identity.credentials if identity else ()):
+        entry = self._node.catalog.identities.by_name.get(identity)
+        for stored in reversed(entry.credentials if entry else ()):
             if stored.claims not in (claims, {}):  # A token without claims fits every subject.
                 continue
-            if token := self._token_if_shared(rule, name, stored):
+            if token := self._token_if_shared(rule, identity, stored):
                 return token
         return ""
 
-    def _token_if_shared(self, rule: TrustRule, name: str, stored: Credential) -> str:
+    def _token_if_shared(self, rule: TrustRule, identity: str, stored: Credential) -> str:
         """Derive the token of a stored credential again. Return "" if it is not a shared one."""
         period_start_ms = stored.until_ms - _span_ms(rule)
-        token, _ = self._shared_token(rule, name, stored.claims, period_start_ms)
+        token, _ = self._shared_token(rule, identity, stored.claims, period_start_ms)
         return token if sha256_of(token) == stored.sha256 else ""
 
     def _shared_token(
@@ -221,12 +230,13 @@ class WorkloadLogins:
     ) -> tuple[str, int]:
         """Return the token of the current period, and the cluster time at which it expires."""
         keys = self._node.operator_keys
-        period_ms = rule.lifetime_ms // _PERIODS
+        period_ms = _period_ms(rule)
         if not keys:
             raise Unavailable("This node has no cluster secret. Run 'waypost secure' first.")
 
         period_start_ms = now_ms // period_ms * period_ms
         until_ms = period_start_ms + _span_ms(rule)
-        # The rule and its serial are part of the input, so a revoked token is never issued again.
+        # The rule's repr contains its serial number, which changes with each edit or revocation.
+        # A revoked token is therefore never issued again.
         message = f"workload token {identity} {until_ms} {rule!r} {sorted(claims.items())}".encode()
         return token_of(hmac.digest(keys[0], message, "sha256")), until_ms

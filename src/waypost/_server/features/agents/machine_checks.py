@@ -72,12 +72,7 @@ class MachineChecks:
         if not commands:
             return
 
-        principal = PRINCIPAL.get()
-        if principal is not None and principal.usage is not None:
-            # Count the commands toward the identity's write rate only. The write ends here at once,
-            # because ``_write_results`` counts pending results toward a limit of their own.
-            principal.usage.writes.begin(len(commands), size=0)
-            principal.usage.writes.end(len(commands), size=0)
+        _count_toward_write_rate(len(commands))
         await self._write_results(commands)
 
     async def _write_results(self, commands: list[Command]) -> None:
@@ -95,9 +90,9 @@ class MachineChecks:
 
         # Submit the write without a principal. ``done`` receives the outcomes of its commands.
         done: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
-        request_id = node.awaited.expect([(done, len(commands))])
+        request_id = node.awaited.expect(waiters=[(done, len(commands))])
         done.add_done_callback(lambda _: stop_counting())
-        node.offer(part, node.awaited, request_id, None, PROTOCOL.get())
+        node.offer(part, node.awaited, request_id, origin=None, protocol=PROTOCOL.get())
 
         await _wait_without_canceling(done)
 
@@ -106,6 +101,7 @@ class MachineChecks:
         catalog = self._node.catalog
         key = (result.service, result.id)
         state = catalog.checks.find(key, result.node, result.check_id)
+        # A result names either a node, or an instance that must be registered on this machine.
         is_here = result.node == name or key in catalog.nodes.with_id(name, result.id)
         if not is_here or state is None:
             return False
@@ -195,6 +191,17 @@ class MachineChecks:
 
         for start in range(0, len(commands), ITEMS_MAX):
             await self._write_results(commands[start : start + ITEMS_MAX])
+
+
+def _count_toward_write_rate(commands: int) -> None:
+    """Count commands toward the current identity's write rate, but not as its pending writes.
+
+    Pending results have a limit of their own, so the write is ended as soon as it has begun.
+    """
+    principal = PRINCIPAL.get()
+    if principal is not None and principal.usage is not None:
+        principal.usage.writes.begin(commands, size=0)
+        principal.usage.writes.end(commands, size=0)
 
 
 async def _wait_without_canceling(write: asyncio.Future[Outcomes]) -> None:

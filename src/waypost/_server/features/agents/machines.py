@@ -8,20 +8,18 @@ A report identifies its sender by two random values:
 - The *run* is different for each process of the agent.
 
 The session records the run, and a hash of the key and the machine's name. Another agent can copy a
-public id, but cannot compute that hash without the key.
+public id, but cannot compute that hash without the key. Both values are optional, and a
+request that removes a machine by force has neither.
 
-An agent that reports under a name gets these results:
+If a sender reports under a name that already has a session, there are four cases:
 
-=========================== ========================== =================================
-The name's session          Same address               Other address
-=========================== ========================== =================================
-Alive, of this run          Renewed                    Moved
-Alive, of another run       Inherited by a new process Refused
-Expired, with this key      Inherited                  Its old instances are removed
-Expired, with another key   Inherited                  The old machine is removed
-=========================== ========================== =================================
-
-A process that has lost a live session does not take it back, so two agents never alternate.
+1. The session is alive, and has the sender's run. It is renewed, or gets the sender's new address.
+2. The session is alive, and has another run. The sender is refused, unless it is the *successor*: a
+   newer process at the same address. Two agents therefore never alternate.
+3. The session has expired, and has the sender's address. The sender takes it over, together with
+   the machine's instances.
+4. The session has expired, and has another address. With the same key, the machine has moved, and
+   its instances at the old address are removed. With another key, the old machine is removed.
 
 A *twin* is a session with the same key under another name. A live twin means that the data
 directory was copied, and an expired twin means that the machine was renamed. The agent of a moved
@@ -84,8 +82,9 @@ class Machines:
         """Raise ``Rejected`` if another live agent has the name or the key of a report's sender."""
         session = self.session_of(report.name)
         if session is not None and is_live_agent(session):
-            if _is_held_by(session, report):
-                return
+            if _has_same_run(session, report):
+                return  # Case 1
+            # Case 2. A session without an address names no agent to protect, and can be taken.
             address = session.check.registered_from
             if address and not self._is_successor(report, session):
                 raise Rejected(
@@ -105,24 +104,30 @@ class Machines:
         """Return True if the sender is a newer process at the address of a session's holder."""
         if report.address != session.check.registered_from:
             return False
-        # A process that this cluster has not accepted yet has just started, or the registry was
-        # restored from a backup. In both cases, it is taken to be newer than the holder.
-        is_new_to_cluster = report.accepted_by != self._node.cluster
-        # The holder's stop may be committed late, after its successor was first accepted.
-        return is_new_to_cluster or session.check.is_stopped
+
+        # ``accepted_by`` is the last cluster that has accepted a report of the sending process. If
+        # that is not this cluster, the process has just started, or the registry was restored from
+        # a backup. In both cases, the process is taken to be newer than the holder.
+        if report.accepted_by != self._node.cluster:
+            return True
+
+        # The sender was accepted before and has lost the session, so it is normally the older one.
+        # However, the old process may have announced its stop just before the sender was accepted.
+        # If that write was committed last, the session names the old process again, as stopped.
+        return session.check.is_stopped
 
     async def join(self, report: agent_wire.AgentReport) -> bool:
         """Give a report's sender a session and an entry. Return True if the session is new."""
         session = self.session_of(report.name)
-        is_current = is_live_agent(session) and self._has_session(report)
-        if is_current and not self._new_entry(report):
-            return False
+        holds_live_session = is_live_agent(session) and self._has_same_run_and_address(report)
+        if holds_live_session and self._changed_entry(report) is None:
+            return False  # Case 1, with nothing to write. The caller renews the session.
 
         await self._node.barrier()
         self.require_free_name(report)
         await self._remove_predecessors(report)
 
-        is_new = not self._has_session(report)
+        is_new = not self._has_same_run_and_address(report)
         if is_new:
             check = Check(
                 ALIVE,
@@ -144,7 +149,7 @@ class Machines:
                 )
             )
 
-        if entry := self._new_entry(report):
+        if entry := self._changed_entry(report):
             await self._write(PutNode(entry))
         return is_new
 
@@ -168,7 +173,7 @@ class Machines:
                 "registry, use 'waypost cluster remove'."
             )
 
-        if session is None or is_forced or _is_held_by(session, report):
+        if session is None or is_forced or _has_same_run(session, report):
             await self._remove(RemoveMachine(name))
 
     async def note_stop(self, report: agent_wire.AgentReport) -> None:
@@ -177,20 +182,20 @@ class Machines:
         await self._node.barrier()
 
         session = self.session_of(report.name)
-        if session is not None and _is_held_by(session, report):
+        if session is not None and _has_same_run(session, report):
             check = structs.replace(session.check, is_stopped=True)
             await self._write(PutCheck(service="", id="", node=report.name, check=check))
 
-    def _has_session(self, report: agent_wire.AgentReport) -> bool:
-        """Return True if the name's session has the sender's process and address, even if dead."""
+    def _has_same_run_and_address(self, report: agent_wire.AgentReport) -> bool:
+        """Return True if the name's session has the sender's run and address, even if expired."""
         session = self.session_of(report.name)
         return (
             session is not None
-            and _is_held_by(session, report)
+            and _has_same_run(session, report)
             and session.check.registered_from == report.address
         )
 
-    def _new_entry(self, report: agent_wire.AgentReport) -> NodeEntry | None:
+    def _changed_entry(self, report: agent_wire.AgentReport) -> NodeEntry | None:
         """Return the entry that describes a report's sender, or None if the catalog has it."""
         before = self._node.catalog.nodes.entries.get(report.name)
         entry = structs.replace(
@@ -203,7 +208,9 @@ class Machines:
         names = self._node.catalog.nodes.with_node_id(_id_of(report.key))
         sessions = (self.session_of(name) for name in names if name != report.name)
         return [
-            session for session in sessions if session is not None and _has_key(session, report.key)
+            session
+            for session in sessions
+            if session is not None and _has_same_key(session, report.key)
         ]
 
     async def _remove_predecessors(self, report: agent_wire.AgentReport) -> None:
@@ -211,10 +218,10 @@ class Machines:
         session = self.session_of(report.name)
         if session is not None and not is_live_agent(session):
             address = session.check.registered_from
-            if address not in ("", report.address):
+            if address not in ("", report.address):  # Case 4. In case 3, nothing is removed.
                 # With the same key, the machine has moved, and loses only the instances at its old
                 # address. With another key, the empty host removes the whole old machine.
-                host = address if _has_key(session, report.key) else ""
+                host = address if _has_same_key(session, report.key) else ""
                 await self._remove(RemoveMachine(report.name, session.revision, host))
 
         for twin in self._twins(report):
@@ -259,12 +266,14 @@ def _holder_of(report: agent_wire.AgentReport) -> str:
     return f"{report.run} {_key_hash(report.key, report.name)}"
 
 
-def _has_key(session: CheckState, key: bytes) -> bool:
+def _has_same_key(session: CheckState, key: bytes) -> bool:
     """Return True if a session was opened with ``key``. See ``_holder_of`` for the format."""
     return bool(key) and session.check.external.endswith(_key_hash(key, session.node))
 
 
-def _is_held_by(session: CheckState, report: agent_wire.AgentReport) -> bool:
-    """Return True if a session belongs to the sender. Without a run, the address must match too."""
-    is_same_run = session.check.external == _holder_of(report)
-    return is_same_run and (bool(report.run) or session.check.registered_from == report.address)
+def _has_same_run(session: CheckState, report: agent_wire.AgentReport) -> bool:
+    """Return True if a session was opened with the run and the key of a report."""
+    if session.check.external != _holder_of(report):
+        return False
+    # Senders that omit the run can be told apart only by their addresses.
+    return bool(report.run) or session.check.registered_from == report.address

@@ -166,6 +166,15 @@ class SeenClients:
                 ids.append(client.client_id)
         return ids
 
+    def sessions(self) -> set[str]:
+        """Return the names of the sessions of the connected clients and the recent ones."""
+        since_ns = self.clock() - RECENT_S * 1_000_000_000
+        principals = [client.principal for client in self._present]
+        for last, principal in self._recent.values():
+            if last.at_ns > since_ns:
+                principals.append(principal)
+        return {principal.session for principal in principals if principal}
+
     def select(self, is_wanted: Callable[[Principal | None, str, str], object]) -> list[SeenClient]:
         """Return the connected and the polling clients that pass a filter.
 

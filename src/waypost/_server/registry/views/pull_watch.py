@@ -120,9 +120,13 @@ async def follow(
         since = 0  # Revision 0 requests a snapshot.
 
     # A snapshot would replace the client's copy of a service. Fail rather than send one that lacks
-    # the instances of a remote site that is not available.
+    # the instances of a remote site that is not available. A client without a copy loses nothing,
+    # so it fails only if this node knows nothing of the service.
     for name in only:
-        if reads.catalog.shows(name) and (since or reads.catalog.service(name) is None):
+        if not reads.catalog.shows(name):
+            continue  # The service is hidden from this client.
+        client_has_copy = since != 0
+        if client_has_copy or reads.catalog.service(name) is None:
             reads.require_sites(name)
 
     usage = principal.usage if principal else None
@@ -133,6 +137,7 @@ async def follow(
     ):
         while True:
             grants = principal.identity.grants if principal else None
+            # The author of a change is the identity that has made it.
             sees_authors = principal is not None and principal.sees_authors(service)
             feed = Feed(reads, service, since, WatchOptions(sees_by=sees_authors, only=only))
             since = 0  # After a change of grants, the next feed starts with a snapshot.

@@ -309,6 +309,7 @@ class MergedView(LocalView):
         self._merged.watches.forget(watcher)
 
     def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:
+        """Return the age of a service's oldest data. Raise an error if a site is too stale."""
         age_ms = self._node.freshness.age_ms()
         for site in self._merged.lookups.find(name).sites:
             site.require_fresh(max_stale_ms)

@@ -26,10 +26,14 @@ BYTES_WAITING_MAX: Final = 64 << 20
 RESULT_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
 """The total size of the pending results of health checks.
 
-Together with the tenants' own writes, it stays within the level at which requests are rejected.
+The value is 8 MiB, an eighth of the write queue. Results alone thus stay well below the half of the
+queue at which the first requests are rejected.
 """
 _RESULT_BYTES_MIN: Final = BYTES_WAITING_MAX // COMMANDS_WAITING_MAX
-"""The minimum size that a result counts, which also limits results to 1/8 of the commands."""
+"""The minimum size that a result counts, which is 1 KiB.
+
+At most 8,192 results therefore fit in ``RESULT_BYTES_MAX``, an eighth of ``COMMANDS_WAITING_MAX``.
+"""
 BACKUPS_MAX: Final = 2
 """The maximum number of concurrent backups.
 

@@ -94,7 +94,8 @@ def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) 
     match command:
         case commands.Register(instance, health=health) if health not in _USABLE:
             return _is_usable(instance.service, instance.id, catalog)
-        # A drained instance must be able to leave, or its next registration would stay drained.
+        # Deregistering a drained instance is no removal, so it is accepted for longer. If it were
+        # refused, the instance's next registration would stay drained.
         case commands.Deregister():
             return _is_usable(command.service, command.id, catalog)
         case commands.Detach() | commands.Expire():

@@ -141,7 +141,7 @@ async def test_token_without_the_new_claim_must_log_in_again(
 async def test_any_number_of_subjects_can_share_a_name(
     node: LocalServer, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(workload_logins, "SEPARATE_TOKENS_MAX", 2)
+    monkeypatch.setattr(workload_logins, "SHARED_TOKENS_MAX", 2)
     await change(node, rule, claims=(("sub", "{name}:*"),))
 
     for subject in "x" * workload_logins.RECORDED_BYTES_MAX, *"abcdef":
