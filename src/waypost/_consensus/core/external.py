@@ -204,7 +204,7 @@ class ExternalCore:
             is_epoch_empty = self._log.last < self._first
             is_first_entry_requested = bool(self._requests.opening_number)
             if is_epoch_empty and not is_first_entry_requested:
-                # Report the status again, which prompts ``epochs.handover`` to propose the epoch's
+                # Report the status again, which prompts ``epochs.local_log`` to propose the epoch's
                 # first entry again.
                 self._status_is_due = True
 
