@@ -228,9 +228,8 @@ class Agent:
             waiter.cancel()
         for task in done:
             task.result()
-        await (
-            self.session.reporter.report_stop()
-        )  # Not in ``stop``, which also runs after an error.
+        # This is not in ``stop``, which also runs after an error.
+        await self.session.reporter.report_stop()
 
     async def stop(self) -> None:
         """Stop the agent. Its session stays open until it expires, so a restart is invisible."""

@@ -20,9 +20,7 @@ from waypost._net.ip import is_loopback
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import agent_wire
-from waypost.errors import (
-    Unavailable,
-)
+from waypost.errors import Unavailable
 
 
 class NodeConnections:

@@ -239,9 +239,8 @@ class AgentSession:
         self._reconciler.finish_catching_up()
 
     def _log_check_failure(self, error: WaypostError) -> None:
-        if (
-            self.reporter.is_session_open
-        ):  # Otherwise the reports fail too, and their error is logged.
+        # Without an open session, the reports fail too, and their error is logged.
+        if self.reporter.is_session_open:
             self.sync.reason = f"The agent cannot update its checks. {error.message}"
             log.warning("%s", self.sync.reason)
 

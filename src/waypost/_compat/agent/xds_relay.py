@@ -26,9 +26,7 @@ from waypost._compat.agent.xds_cache import XdsCache, token_for_node
 from waypost._compat.agent.xds_client import ClientStream
 from waypost._compat.agent.xds_fallback import CacheFallback
 from waypost._compat.xds import tunnel as frames
-from waypost._compat.xds.grpc_server import (
-    room_for,
-)
+from waypost._compat.xds.grpc_server import room_for
 from waypost._compat.xds.tunnel import Opening, Status, Tunnel
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
