@@ -332,7 +332,7 @@ class _DeltaFetch:
         """Return the resources that still exist, or the status if the stream ends too early."""
         await self._subscribe(node)
         while self._pending:
-            status = await self._receive()
+            status = await self._receive(acknowledges=True)
             if status is not None:
                 return status
 
@@ -353,13 +353,14 @@ class _DeltaFetch:
 
         If the stream were just cut off, a running drain would count this client as unconfirmed.
         """
+        await self._tunnel.write(frames.HALF_CLOSE)
         status = None
         while status is None:
-            await self._tunnel.write(frames.HALF_CLOSE)
-            status = await self._receive()
+            # The node reads nothing more, and may already have closed the connection.
+            status = await self._receive(acknowledges=False)
 
-    async def _receive(self) -> Status | None:
-        """Apply and acknowledge the next response. Return the status if the stream ends."""
+    async def _receive(self, *, acknowledges: bool) -> Status | None:
+        """Apply the next response. Return the status if the stream ends."""
         frame, size = await self._tunnel.read_header()
         if frame == frames.STATUS:
             return await self._tunnel.read_status(size)
@@ -374,6 +375,7 @@ class _DeltaFetch:
             self._resources.pop((kind, removed), None)
             self._pending.discard((kind, removed))
 
-        ack = {"type_url": kind, "response_nonce": response.nonce}
-        await self._tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, ack))
+        if acknowledges:
+            ack = {"type_url": kind, "response_nonce": response.nonce}
+            await self._tunnel.write(frames.MESSAGE, encode(DELTA_REQUEST, ack))
         return None
