@@ -60,6 +60,8 @@ class InboundCaller(AdmittedEnd):
     _pending_report: _PendingReport = "none"
     _open_requests: OpenRequests
     """Checks the caller's requests, while ``_pending_report`` is "open paths"."""
+    _has_spoken = False
+    """Whether the caller has sent any data."""
 
     def __init__(self, entrance: Entrance, program: Program) -> None:
         super().__init__(entrance.connections)
@@ -74,6 +76,7 @@ class InboundCaller(AdmittedEnd):
         self._task = self.loop.create_task(self._serve())
 
     def data_received(self, data: bytes) -> None:
+        self._has_spoken = True
         if self._pending_report == "greeted":
             if is_tls_hello(data):
                 # The hello is too late, because the caller is already joined to the program. After
@@ -221,7 +224,8 @@ class InboundCaller(AdmittedEnd):
         self.peer = peer
         self._open_requests = OpenRequests(self._program.open_paths)
         verdict = ""  # By default, the access log shows the verdict of the authorizer.
-        if not self.input and self._has_greeting():
+        is_greeted = not self.input and self._has_greeting()
+        if is_greeted:
             self._pending_report = "greeted"
         elif is_open_path and self._open_requests.feed_and_check(self.input):
             self._pending_report = "open paths"
@@ -234,11 +238,9 @@ class InboundCaller(AdmittedEnd):
         entrance.log_access(peer, "admitted" if end else "failed", verdict)
         entrance.join(self, end, self._program, protocol="")
 
-        if (
-            self._pending_report == "greeted"
-        ):  # Also report a caller that only listens and never speaks.
+        if is_greeted:  # Also report a caller that only listens and never speaks.
             await asyncio.sleep(LATE_S)  # The end of the connection cancels this task.
-            if self._pending_report == "greeted":
+            if not self._has_spoken:
                 self._report()
 
     async def _fetch(self, peer: Peer, path: bytes, version: bytes) -> None:

@@ -63,7 +63,7 @@ class LargeQueries:
             self._bytes -= sum(_size_of(query) for query, _ in queries)
 
     async def _answer_together(self, queries: list[tuple[LargeQuery, Deliver]]) -> None:
-        """QueryResult to queries that have the same answer, which is looked up at most once."""
+        """Reply to queries that have the same answer, which is looked up at most once."""
         answer: DatedAnswer | None = None
         has_looked_up = False
         async for query, deliver in cooperatively(queries):
