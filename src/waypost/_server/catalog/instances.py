@@ -94,8 +94,10 @@ def _register(catalog: Catalog, command: Register) -> Outcome:
     incarnation = instance.incarnation
     if incarnation == 0:
         incarnation = catalog.next_serial()
-    elif refused := accept_requested(catalog, incarnation):
-        return refused
+    elif not 0 < incarnation <= catalog.serial:  # The counter has not reached this number.
+        refused = accept_requested(catalog, incarnation)
+        if refused:
+            return refused
     instance = replace(instance, service=service.name, incarnation=incarnation)
 
     health = command.health

@@ -87,11 +87,11 @@ class SiteUpdater:
         rules = self._take_rules(updates)
 
         self._held = {}  # The snapshot decides again which updates are due.
-        if self._is_holding():
-            await self._add_removals(self._held, snapshot=updates)
-            await self._hold_unconfirmed(updates)
-        else:
-            await self._add_removals(updates, snapshot=updates)
+        # Removals and unconfirmed instances wait during a hold. Otherwise, they are applied now,
+        # after the other instances of their service.
+        target = self._held if self._is_holding() else updates
+        await self._add_removals(target, snapshot=updates)
+        await self._move_unconfirmed(target, snapshot=updates)
 
         await self._update(revision, updates, rules)
 
@@ -102,13 +102,13 @@ class SiteUpdater:
             for instance_id in removed:
                 target.setdefault(name, {})[instance_id] = None
 
-    async def _hold_unconfirmed(self, snapshot: Updates) -> None:
-        """Move the unconfirmed instances that the replica has from a snapshot to ``_held``."""
+    async def _move_unconfirmed(self, target: Updates, *, snapshot: Updates) -> None:
+        """Move the unconfirmed instances that the replica has from a snapshot to ``target``."""
         # ``_add_record`` filled ``_unconfirmed`` while it collected the snapshot's instances.
         async for name, instance_id in cooperatively(list(self._unconfirmed)):
             is_in_replica = instance_id in (self._site.catalog.service(name) or ())
             if is_in_replica:
-                self._held.setdefault(name, {})[instance_id] = snapshot[name].pop(instance_id)
+                target.setdefault(name, {})[instance_id] = snapshot[name].pop(instance_id)
 
     # Changes
 

@@ -179,8 +179,9 @@ class InstanceCalls:
             return {}
         service = self._services[name]
 
-        by_providers = yield from service.by_providers.faults(self._last_expiry_s)
-        by_callers = yield from service.by_callers.faults(self._last_expiry_s)
+        now_s = self._last_expiry_s  # Read it once, because ``expire`` may run between the steps.
+        by_providers = yield from service.by_providers.faults(now_s)
+        by_callers = yield from service.by_callers.faults(now_s)
 
         faults = by_providers | by_callers
         for instance_id in by_providers.keys() & by_callers.keys():
