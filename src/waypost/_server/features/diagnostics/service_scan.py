@@ -13,6 +13,7 @@ from waypost._server.features.diagnostics.service_problems import ServiceProblem
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import scheduler
+from waypost.model import ServiceName
 
 _STEPS_PER_TICK: Final = 5_000
 """The budget of one tick, which takes about 10 ms."""
@@ -28,6 +29,7 @@ class ServiceScan:
     """Judges services with ``ServiceStates``, and stores the results in ``ServiceProblems``."""
 
     def __init__(self, node: Node, states: ServiceStates, problems: ServiceProblems) -> None:
+        self._node = node
         self._states = states
         self._problems = problems
         self._queued = set(node.catalog.services.by_name)
@@ -71,15 +73,21 @@ class ServiceScan:
         """Judge the queued services, and begin a pause whenever none is left. Yield per step."""
         while True:
             while self._queued:
-                name = self._queued.pop()
-                judgment = yield from self._states.judge(name)
-                if judgment.reason:  # Only an unhealthy service has a reason.
-                    self._problems.judgments[name] = judgment
-                else:
-                    self._problems.judgments.pop(name, None)
+                try:
+                    yield from self._judge(self._queued.pop())
+                except Exception as error:  # noqa: BLE001 - it would end this generator for good
+                    self._node.problems.crashed("scan of the services", error)
 
                 for _ in range(_STEPS_PER_SERVICE):  # Charge the fixed cost to the budget.
                     yield
 
             self._pause_ticks = _SCAN_PAUSE_TICKS
             yield
+
+    def _judge(self, name: ServiceName) -> Iterator[None]:
+        """Judge one service, and store the result."""
+        judgment = yield from self._states.judge(name)
+        if judgment.reason:  # Only an unhealthy service has a reason.
+            self._problems.judgments[name] = judgment
+        else:
+            self._problems.judgments.pop(name, None)

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -14,6 +15,7 @@ from waypost._protocol.native.commands import Apply, Deregister, Expire, PutChec
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.diagnostics import PastChanges
 from waypost._server.features.diagnostics import service_scan
+from waypost._server.features.diagnostics.states import ServiceStates
 from waypost.model import Health, Instance
 
 LOST = "error", "There is no usable instance of web, because the instances have expired"
@@ -155,3 +157,18 @@ async def test_critical_check_is_an_error_unless_it_is_a_maintenance(
     await server.register("web", "1", node="m1")
     await server.registry.write([PutCheck(*owner, Check(check_id, "", kind="manual"), "critical")])
     await expect(server, expected)
+
+
+async def test_scan_continues_after_a_bug_in_one_judgment(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crashes = server.node.problems.crashes
+    with monkeypatch.context() as patch:
+        patch.setattr(ServiceStates, "judge", Mock(side_effect=KeyError))
+        await server.register("other", "1")
+        await wait_until(lambda: bool(crashes), "the bug is reported")
+    crashes.clear()
+
+    await fall_silent(server, Expire)
+
+    await expect(server, CRASHED)
