@@ -72,6 +72,9 @@ class SiteUpdater:
 
     def add_snapshot_part(self, records: Iterable[Record]) -> None:
         """Collect instances for ``apply_snapshot``."""
+        if not self.is_receiving_snapshot:
+            # A watch that lags gets another snapshot, which may lack some of these instances.
+            self._unconfirmed = set()
         for record in records:
             self._add_record(self._snapshot, record)
 
