@@ -250,7 +250,7 @@ class Process:
     def take(self, now: Ns, src: Nid, kind: int, body: bytes) -> None:
         """Handle a write-forwarding frame from a peer."""
         self.now = now
-        self.writes.take(src, kind, body)
+        self.writes.on_peer_frame(src, kind, body)
 
     def request(self, now: Ns, request: Request) -> None:
         """Handle a client's request."""
@@ -343,7 +343,7 @@ class Process:
 
     def after_status_change(self, status: MemberStatus) -> None:  # noqa: ARG002
         """Forward the waiting writes to the new leader."""
-        if self.writes.changed(self):
+        if self.writes.on_log_changed(self):
             self._connections.liveness.on_elected(self.now)
 
     def change_completed(self, done: Done) -> None:
@@ -355,7 +355,7 @@ class Process:
         self._marks.hit(f"proposal {done.what}")
         is_in_doubt = done.what == "unknown"
         error = refusal(None, is_writable=self._has_space, is_in_doubt=is_in_doubt)
-        self.writes.refused(done.request_id, error, is_certain=not is_in_doubt)
+        self.writes.on_batch_refused(done.request_id, error, is_certain=not is_in_doubt)
 
     def read_failed(self, request_id: RequestId) -> None:
         """Fail the reads that could not be confirmed."""
@@ -373,7 +373,7 @@ class Process:
 
     def settled(self) -> None:
         """Run the follow-up work after all pending steps."""
-        self.writes.settled()
+        self.writes.on_entries_applied()
         self.requests.serve_parked()
         self._maybe_snapshot()
 

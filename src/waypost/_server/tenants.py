@@ -96,6 +96,8 @@ def in_turns(
             served[party] += size_of(item)
             return served[party]
 
+        # The key is a running total. That works because ``sorted`` computes each key exactly once,
+        # in the order of the input.
         return sorted(queue, key=finish_of)
 
     # The second sort keeps the order within each tenant that the first one has produced.
@@ -245,16 +247,20 @@ class FairQueue(Generic[_T]):
         time is up, the next call therefore begins with the next tenant. Items that an account adds
         during its own turn wait for the next call.
         """
+        # The dictionaries change while they are drained, so the loops cannot iterate over them.
+        # Each loop instead takes the front entry, as many times as there were entries at its start.
         for _ in range(len(self._tenants)):
             tenant, accounts = next(iter(self._tenants.items()))
             self._tenants.move_to_end(tenant)
+
             for _ in range(len(accounts)):
                 account, items = next(iter(accounts.items()))
                 accounts.move_to_end(account)
+
                 for _ in range(len(items)):
                     if len(items) > 1:
                         item, _ = items.popitem(last=False)
-                    else:  # The account's last item also removes the account.
+                    else:  # ``remove`` also deletes the emptied account, and an emptied tenant.
                         item = next(iter(items))
                         self.remove(account, item)
                     yield item

@@ -110,7 +110,7 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
     """
     search = _ClusterSearch(node, commit, port.keys)
     loop = asyncio.get_running_loop()
-    port.enter(lambda: StartupConnection(search.respond))
+    port.set_protocol_factory(lambda: StartupConnection(search.respond))
     search.bootstrap_if_complete()  # An initial cluster of one node waits for no response.
 
     others = [address for name, address in node.members.items() if name != node.name]

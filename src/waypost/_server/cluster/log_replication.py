@@ -81,7 +81,7 @@ class LogReplication:
             if kind == MEMBER:
                 messages.append(decode_message(body))
             elif kind in _FORWARDING:
-                self._writes.take(src, kind, body)
+                self._writes.on_peer_frame(src, kind, body)
             elif kind in _TO_SENDER:
                 self._sender.take(src, kind, body)
             else:

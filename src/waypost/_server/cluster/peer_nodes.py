@@ -302,7 +302,7 @@ class Cluster:
         Raise ``Invalid`` if the sender is not trusted, or if no node can join through this one.
         """
         credentials = peer_credentials(transport)
-        self.peers.require_secret(credentials)
+        self.peers.require_current_secret(credentials)
         request = peer_frames.decode_bootstrap_request(body)
         self.validate_peer(request.nid, credentials.key)
         self.security.require_joinable()
@@ -393,7 +393,7 @@ class Cluster:
         """Notify the engine that a peer's process appears to have exited."""
         self._engine.peer_ended(src)
 
-    def peer_out_of_reach(self, src: int) -> None:
+    def peer_link_lost(self, src: int) -> None:
         """Fail or retry the pending requests to a peer that has become unreachable."""
         self.calls.lost(src)
         if src == self._engine.leader_nid:

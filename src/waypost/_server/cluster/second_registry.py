@@ -114,7 +114,7 @@ class ClaimGuard:
                 senders.put_nowait(_sender(transport))
             raise Unavailable("The node is starting. Try again in a moment.")
 
-        port.enter(lambda: StartupConnection(respond))
+        port.set_protocol_factory(lambda: StartupConnection(respond))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LISTEN_S):
                 raise self._accept(await senders.get())

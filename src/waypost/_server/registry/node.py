@@ -264,7 +264,7 @@ class Node:
             # A full disk accepts only some writes, and the reserve decides which ones.
             self.writes.reserve = Reserve(engine.has_room)
 
-        has_become_leader = self.writes.changed(engine)
+        has_become_leader = self.writes.on_log_changed(engine)
         if has_become_leader:
             self.problems.guard(self.liveness.on_elected, self.clock())
 
@@ -291,7 +291,7 @@ class Node:
 
     def write_failed(self, write_id: int, error: WaypostError, *, is_certain: bool) -> None:
         """Retry or fail a batch. Unless ``is_certain`` is true, it may still be applied."""
-        self.writes.refused(write_id, error, is_certain=is_certain)
+        self.writes.on_batch_refused(write_id, error, is_certain=is_certain)
 
     def read_failed(self, read_id: int, error: WaypostError) -> None:
         """Retry or fail the linearizable reads that are waiting for this barrier."""
@@ -309,7 +309,7 @@ class Node:
 
     def settled(self) -> None:
         """Continue with the pending writes now that the engine can accept the next batch."""
-        self.writes.settled()
+        self.writes.on_entries_applied()
 
     def dump(self) -> tuple[int, Iterator[bytes]]:
         """Return the revision and the encoded state, for a snapshot."""

@@ -265,7 +265,8 @@ def per_service(
         subject: Their subject.
         message: A format string, such as "{0} is down. Restart {1}." ``{0}`` becomes the service's
             name followed by its note, and ``{1}`` becomes the name as a command-line argument. The
-            problem for the other services uses only the first sentence.
+            problem for the other services uses only the text up to the first period, with their
+            names as ``{0}``. That sentence must therefore not contain ``{1}``.
         notes: A short remark, or "", for each affected service.
         rank: Returns the sort key of a service. The lowest ranks get problems of their own.
     """

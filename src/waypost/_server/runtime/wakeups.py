@@ -72,7 +72,9 @@ class Wakeups:
     def share(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run the callbacks that are due soon, because the node is awake anyway.
 
-        They run in the next iteration of the event loop, so they do not delay the caller's output.
+        ``MemberEngine`` calls this method after it has handled consensus traffic, such as a
+        heartbeat. The callbacks run in the next iteration of the event loop, so they do not delay
+        the engine's output. If none is due, the wakeup serves the scheduler's stall meter instead.
         """
         now_s = loop.time()
         if now_s + EARLY_S >= self._next_s and self._timer is not None:

@@ -13,7 +13,9 @@ from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
 
 RETAINED_MAX: Final = NAMES_MAX // 2
-"""The number of names that stay when the full cache is cleared. Half keeps the clearing rare."""
+"""The most names that stay when the full cache is cleared. Half keeps the clearing rare."""
+_RETAINED_AFTER_TRIM: Final = RETAINED_MAX // 2
+"""The number of names that ``use`` keeps once there are too many. Half keeps its sorting rare."""
 
 
 class _Request(NamedTuple):
@@ -85,7 +87,7 @@ class LookupShares(LookupPolicy):
                 return counts[tenant]
 
             smallest_first = sorted(self._uses, key=size_of_tenant)
-            self._uses = set(smallest_first[: RETAINED_MAX // 2])
+            self._uses = set(smallest_first[:_RETAINED_AFTER_TRIM])
 
     def retained(self) -> set[str]:
         return {host for _, host in self._uses}

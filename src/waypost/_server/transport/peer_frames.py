@@ -41,6 +41,7 @@ CLAIM: Final = 70
 # Frames between members
 PEER_PING: Final = 72
 MEMBER: Final = 73
+"""The frame type that carries one message of the consensus protocol."""
 FORWARD: Final = 74
 FORWARDED: Final = 75
 FORWARD_FAILED: Final = 76
@@ -258,7 +259,9 @@ class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     index: int
     """The index of the last log entry that the snapshot includes."""
     ballot: tuple[int, int, int]
+    """The term of the leader that wrote the entry at ``index``, as (epoch, round, node id)."""
     kind: int
+    """The type of the entry at ``index``, which shows whether that entry ended its epoch."""
     chain: int
     """The header checksum of the entry at ``index``."""
     epoch: bytes

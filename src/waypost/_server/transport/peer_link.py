@@ -68,7 +68,7 @@ class LinkOwner(Protocol):
         """Return the TLS options for connecting to the peer with the node id ``nid``."""
         ...
 
-    def require_secret(self, credentials: PeerCredentials) -> None:
+    def require_current_secret(self, credentials: PeerCredentials) -> None:
         """Raise ``Invalid`` if the peer must authenticate with the cluster secret but did not."""
 
     def require_peer(self, nid: int, credentials: PeerCredentials) -> None:
@@ -188,7 +188,7 @@ class PeerLink(asyncio.Protocol):
             if transport.is_closing():
                 raise ConnectionResetError("The peer closed the connection.")
             self.credentials = peer_credentials(transport)
-            self._owner.require_secret(self.credentials)
+            self._owner.require_current_secret(self.credentials)
             hello = msgspec.structs.replace(self._owner.me, wants=self.nid)
             transport.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
             welcome = await self._welcomed

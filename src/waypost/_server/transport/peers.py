@@ -69,7 +69,7 @@ class PeerListener(FrameListener, Protocol):
         """Handle a peer that refuses connections, which indicates that its process has exited."""
         ...
 
-    def peer_out_of_reach(self, src: int) -> None:
+    def peer_link_lost(self, src: int) -> None:
         """Handle the loss of the outgoing connection to a peer.
 
         Recently sent frames may not have been delivered.
@@ -163,18 +163,18 @@ class Peers:
     def reconsider(self) -> None:
         """Disconnect untrusted peers, and replace connections that use an old cluster secret."""
         for inbound in self._inbound.open_connections():
-            if not self._is_trusted(inbound.hello.nid, inbound.credentials):
+            if not self._has_accepted_key(inbound.hello.nid, inbound.credentials):
                 inbound.abort()
-            elif self._is_outdated(inbound.credentials):
+            elif self._lacks_current_secret(inbound.credentials):
                 is_expected = inbound.hello.nid in self._wanted
                 self._loop.call_later(REPLACE_S if is_expected else 0, inbound.abort)
 
         for nid, link in self._links.items():
             if not link.is_up:
                 continue
-            if not self._is_trusted(nid, link.credentials):
+            if not self._has_accepted_key(nid, link.credentials):
                 link.abort()
-            elif self._is_outdated(link.credentials) and nid not in self._successors:
+            elif self._lacks_current_secret(link.credentials) and nid not in self._successors:
                 self._successors[nid] = PeerLink(self, nid, link.address)
                 self._loop.call_later(REPLACE_S, self._replace_link, self._successors[nid])
 
@@ -186,14 +186,14 @@ class Peers:
         inbound = self._inbound.current.get(nid)
         if inbound is None or inbound.credentials.fingerprint != self.keys.fingerprint:
             return False
-        return self._is_trusted(nid, inbound.credentials)
+        return self._has_accepted_key(nid, inbound.credentials)
 
-    def _is_outdated(self, credentials: PeerCredentials) -> bool:
+    def _lacks_current_secret(self, credentials: PeerCredentials) -> bool:
         """Return True if a peer lacks the current secret and is not an accepted plain peer."""
         is_excused = self._listener.takes_plain and not credentials.key
         return credentials.fingerprint != self.keys.fingerprint and not is_excused
 
-    def _is_trusted(self, nid: int, credentials: PeerCredentials) -> bool:
+    def _has_accepted_key(self, nid: int, credentials: PeerCredentials) -> bool:
         """Return False if a peer has presented a key that is not accepted for its node id."""
         try:
             if credentials.key:
@@ -267,7 +267,7 @@ class Peers:
             # switch to the new secret now. Waiting for the rotation's log entry could take forever,
             # because the other nodes may already reject connections that use the old secret.
             self.keys.use_staged(credentials.fingerprint)
-            self.require_secret(credentials)
+            self.require_current_secret(credentials)
             hello = msgspec.structs.replace(
                 peer_frames.decode_peer_hello(body), key=credentials.key
             )
@@ -307,14 +307,14 @@ class Peers:
         if link is not None:
             link.connect_now()
 
-    def require_secret(self, credentials: PeerCredentials) -> None:
+    def require_current_secret(self, credentials: PeerCredentials) -> None:
         """Raise ``Invalid`` if the peer must authenticate with the current secret but did not."""
-        if self._is_outdated(credentials):
+        if self._lacks_current_secret(credentials):
             require_secret(credentials, self.keys.fingerprint)
 
     def require_peer(self, nid: int, credentials: PeerCredentials) -> None:
         """Raise ``Invalid`` unless the credentials are acceptable for the node ``nid``."""
-        self.require_secret(credentials)
+        self.require_current_secret(credentials)
         self._listener.validate_peer(nid, credentials.key)
 
     def handshake_rejected(self, error: Invalid) -> None:
@@ -349,7 +349,7 @@ class Peers:
     def link_down(self, link: PeerLink) -> None:
         """Notify the listener that the current link to a peer has lost its connection."""
         if self._links.get(link.nid) is link:
-            self._listener.peer_out_of_reach(link.nid)
+            self._listener.peer_link_lost(link.nid)
 
     def link_refused(self, link: PeerLink) -> None:
         """Notify the listener that the peer's address refuses connections."""

@@ -49,14 +49,14 @@ class NativePort:
         self._port = port
         self._listeners: list[TlsListener] = []
         self._servers: list[asyncio.Server] = []
-        self._enter: Callable[[], asyncio.Protocol] | None = None
-        """The protocol factory from ``enter``, or None while no handler is installed."""
+        self._protocol_factory: Callable[[], asyncio.Protocol] | None = None
+        """Creates each connection's handler. Until it is set, new connections wait."""
         self._waiting: dict[_WaitingConnection, None] = {}
         """The connections that are waiting for a handler, in order of arrival."""
 
-    def enter(self, make: Callable[[], asyncio.Protocol]) -> None:
+    def set_protocol_factory(self, make: Callable[[], asyncio.Protocol]) -> None:
         """Install ``make`` as the protocol factory for all new and waiting connections."""
-        self._enter = make
+        self._protocol_factory = make
         waiting = self._waiting
         self._waiting = {}
         for connection in waiting:
@@ -117,7 +117,9 @@ class NativePort:
         return "unauthenticated"
 
     def _make_protocol(self) -> asyncio.Protocol:
-        return _WaitingConnection(self._waiting) if self._enter is None else self._enter()
+        if self._protocol_factory is None:
+            return _WaitingConnection(self._waiting)
+        return self._protocol_factory()
 
     def close(self) -> None:
         """Stop accepting connections. Those that have a handler, such as peers', stay open."""

@@ -144,8 +144,9 @@ class TlsListener:
     def _start(self, client: socket.socket, network: str) -> None:
         """Begin to set up a connection, and drop older ones if too many are being set up."""
         excess = len(self._setups) + 1 - self._setups_max(client)
-        for _ in range(min(2, excess)):  # Drop two for each new one, so that an excess shrinks.
-            self._drop_oldest_of_busiest_network()
+        if excess > 0:
+            for _ in range(min(2, excess)):  # Drop two for each new one, so that an excess shrinks.
+                self._drop_oldest_of_busiest_network()
 
         task = self._loop.create_task(self._set_up(client, network))
         self._setups[task] = network
@@ -156,6 +157,8 @@ class TlsListener:
     def _setups_max(self, newest_client: socket.socket) -> int:
         """Return how many connections may be in setup, given the free file descriptors."""
         # A new descriptor is always the lowest free one, so a high number shows that few are left.
+        # The node reserves some descriptors for its log files and peers. The stricter limit begins
+        # one reserve's size before those are reached, and lets setups hold only a small part of it.
         reserve = self._files_max // RESERVE_SHARE
         are_descriptors_scarce = newest_client.fileno() >= self._files_max - 2 * reserve
         if are_descriptors_scarce:

@@ -388,7 +388,7 @@ def test_queued_write_is_charged_to_the_reserve_once() -> None:
         replica.offer(part, write, owner, request_id)
 
     for _ in range(3):
-        reserve.reject_others(replica)
+        reserve.ration_open_batch(replica)
         assert replica.has_open_batch
         replica.seal(1)
 
@@ -401,7 +401,7 @@ def test_subjects_share_their_rules_part_of_the_reserve() -> None:
         write = [ActFor(name, 0), *[SetHealth("x", "1", "passing", "x" * 100)] * 100]
         replica.offer(encode_part(write), write, owner, request_id)
 
-    Reserve(lambda size: size < 115_000).reject_others(replica)  # Twice four and a half writes
+    Reserve(lambda size: size < 115_000).ration_open_batch(replica)  # Twice four and a half writes
 
     assert [call.args[0] for call in owner.failed.call_args_list] == [2, 4]
 

@@ -82,7 +82,7 @@ class Cluster:
         return SimpleNamespace(
             catalog=self.catalog,
             offer=offer,
-            leads=name == "a",
+            can_append=name == "a",
             leader_nid=1,
             cluster_ms=lambda now_ns: now_ns // 1_000_000,
             cluster_clock=ClusterClock(lambda: 0),
@@ -223,7 +223,7 @@ def test_hold_time_continues_after_a_leader_change() -> None:
     cluster.nodes["a"].on_elected(cluster.now_ns)
     cluster.run(200)
 
-    cluster.writes["a"].leads, cluster.writes["b"].leads = False, True
+    cluster.writes["a"].can_append, cluster.writes["b"].can_append = False, True
     cluster.nodes["b"].on_elected(cluster.now_ns)
     cluster.run(HOLD_S - 201)
     assert cluster.usable("orders") == 3

@@ -37,7 +37,7 @@ class SecuredNode:
         self.writes = WriteQueue(
             self.replica, lambda: 0, lambda: 0, asyncio.get_running_loop(), lambda *_: False
         )
-        self.writes.leads = True
+        self.writes.can_append = True
         self.pay = Principal(self.writes, sha256_of("token"))
 
 

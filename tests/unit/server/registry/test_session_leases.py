@@ -184,7 +184,7 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
     is_cut_off: bool, left_s: int
 ) -> None:
     node, connection = Mock(is_cut_off=True), Connection()
-    writes = Mock(catalog=Catalog(), leads=False)
+    writes = Mock(catalog=Catalog(), can_append=False)
     attach(writes.catalog, Attach("s", "here", 9_000, 2_000))
     liveness = Liveness(
         "here",

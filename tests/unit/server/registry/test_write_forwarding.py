@@ -63,7 +63,7 @@ def test_only_writes_with_an_origin_are_resent_to_a_new_leader() -> None:
     follower.offer(2, seq=9)
     follower.forwarding.flush(5)
 
-    follower.forwarding.leader_lost(but=6)
+    follower.forwarding.leader_lost(new_leader=6)
     follower.forwarding.flush(6)
 
     ((request_id, error),) = follower.owner.errors
@@ -81,7 +81,7 @@ def test_late_response_of_the_old_leader_is_ignored() -> None:
     follower.offer(2, seq=9)
     follower.forwarding.flush(5)
     first = follower.sent[0][1]
-    follower.forwarding.leader_lost(but=6)
+    follower.forwarding.leader_lost(new_leader=6)
     follower.forwarding.flush(6)
     second = follower.sent[1][1]
 

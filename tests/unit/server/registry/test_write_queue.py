@@ -47,8 +47,10 @@ class RefusingLog:
 
     def append(self, payload: bytes, request_id: int) -> None:
         self.refused += 1
-        self.writes.refused(request_id, Unavailable("handover in progress"), is_certain=True)
-        self.writes.settled()
+        self.writes.on_batch_refused(
+            request_id, Unavailable("handover in progress"), is_certain=True
+        )
+        self.writes.on_entries_applied()
 
     def send(self, nid: int, kind: int, body: bytes) -> bool:
         self.sent.append((nid, kind, body))
@@ -84,7 +86,7 @@ class RefusingLog:
 
 def test_repeated_rejections_do_not_multiply_retries() -> None:
     log = RefusingLog()
-    log.writes.changed(log)
+    log.writes.on_log_changed(log)
     for seq in range(1, 5):  # A transaction ends its entry, so this makes four entries.
         commands = [Transact([DropKey("a")])]
         log.writes.offer(encode_part(commands), log, seq, Origin("c", seq))
@@ -134,7 +136,7 @@ class GatheringLog(LeadingLog):
 
 def test_clients_that_connect_one_by_one_do_not_wait() -> None:
     log = GatheringLog()
-    log.writes.changed(log)
+    log.writes.on_log_changed(log)
 
     for session in "abc":
         log.attach(session, session)  # The second call stands for the client's first write.
@@ -145,7 +147,7 @@ def test_clients_that_connect_one_by_one_do_not_wait() -> None:
 
 def test_sessions_share_an_entry_while_many_clients_connect() -> None:
     log = GatheringLog()
-    log.writes.changed(log)
+    log.writes.on_log_changed(log)
     log.attach("a", "b")
 
     for session in "cdefg":
@@ -160,7 +162,7 @@ def test_sessions_share_an_entry_while_many_clients_connect() -> None:
 
 def test_other_write_does_not_wait_for_sessions() -> None:
     log = GatheringLog()
-    log.writes.changed(log)
+    log.writes.on_log_changed(log)
     log.attach("a", "b")
 
     log.writes.offer(encode_part([PutKey("a", b"")]), log, 1)
@@ -173,10 +175,10 @@ def test_other_write_does_not_wait_for_sessions() -> None:
 
 def test_leader_responds_once_when_all_parts_are_committed() -> None:
     log = LeadingLog()
-    log.writes.changed(log)
+    log.writes.on_log_changed(log)
     parts = [encode_part([PutKey("a", b"")]), encode_part([Deregister("orders", "o-1")])]
 
-    log.writes.take(3, FORWARD, encode(Forward(4, parts, [None, Origin("c", 9)])))
+    log.writes.on_peer_frame(3, FORWARD, encode(Forward(4, parts, [None, Origin("c", 9)])))
     log.run()
     assert log.sent == []
     ((payload, request_id),) = log.appended
@@ -194,9 +196,9 @@ def test_leader_responds_once_when_all_parts_are_committed() -> None:
 def test_non_leader_refuses_forwarded_writes() -> None:
     log = LeadingLog()
     log.can_append = False
-    log.writes.changed(log)
+    log.writes.on_log_changed(log)
 
-    log.writes.take(
+    log.writes.on_peer_frame(
         3, FORWARD, encode(Forward(4, [encode_part([Deregister("orders", "o-1")])], []))
     )
     log.run()

@@ -99,7 +99,7 @@ class PeerHarness:
     def peer_exited(self, src: int) -> None:
         self.gone.append(src)
 
-    def peer_out_of_reach(self, src: int) -> None:
+    def peer_link_lost(self, src: int) -> None:
         self.unreachable.append(src)
 
 

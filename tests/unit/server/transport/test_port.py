@@ -41,7 +41,7 @@ async def test_early_connection_is_served_once_a_handler_is_set() -> None:
         await wait_until(
             lambda: any(waiting._received for waiting in port._waiting), "the data has arrived"
         )
-        port.enter(Echo)
+        port.set_protocol_factory(Echo)
         assert await reader.readexactly(12) == b"echo: before"
         writer.write(b"after")
         assert await reader.readexactly(11) == b"echo: after"
@@ -71,7 +71,7 @@ async def test_unsent_bytes_are_limited_if_python_lacks_the_constant(
     monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
     async with connected_port() as (port, reader, writer):
         echo = Echo()
-        port.enter(lambda: echo)
+        port.set_protocol_factory(lambda: echo)
         writer.write(b"x")
         await reader.readexactly(len(b"echo: x"))
 

@@ -121,10 +121,10 @@ class NativeServer:
 
         if port is None:
             port = NativePort(*address)
-            port.enter(self._create_connection)
+            port.set_protocol_factory(self._create_connection)
             address = await port.open()
         else:
-            port.enter(self._create_connection)
+            port.set_protocol_factory(self._create_connection)
 
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)

@@ -69,7 +69,7 @@ class ExpiredPorts:
         async with asyncio.TaskGroup() as group:
             while True:
                 await wakeups().sleep(_ROUND_S)
-                leads = node.writes.leads and not node.is_cut_off
+                leads = node.writes.can_append and not node.is_cut_off
                 keys = list(node.catalog.services.silent) if leads else []
                 self._ports = await self._ports_of(keys)
 

@@ -162,14 +162,14 @@ class Liveness:
         self._redirects.allow_at_once()  # This takes effect if the quorum is lost.
         self.sessions.tick(now_ns)
 
-        # ``leads`` means that this node appends to the log. With the etcd engine, every node does.
-        if writes.leads:
+        # Only the leader can append to the log. With the etcd engine, every node can.
+        if writes.can_append:
             # With etcd, there is no leader, and ``engine.etcd.expirer`` handles the lost nodes.
             if writes.leader_nid:
                 self._lost_nodes.tick(now_ns)
             self._tokens.tick(now_ns)
 
-        if writes.leads and catalog.services.silent:
+        if writes.can_append and catalog.services.silent:
             serving_ms = (now_ns - self._serving_since_ns) // 1_000_000
             self._sweeper.tick(catalog, writes.cluster_ms(now_ns), serving_ms)
         else:

@@ -59,7 +59,7 @@ class LocalView(ReadView):
 
     @property
     def source(self) -> Source:
-        return "leader" if self._node.writes.leads else "follower"
+        return "leader" if self._node.writes.can_append else "follower"
 
     @property
     def revision(self) -> Revision:

@@ -200,10 +200,10 @@ class Forwarding:
 
     # Leader changes and timeouts
 
-    def leader_lost(self, but: int = 0) -> None:
-        """Retry or fail the writes that were sent to any leader other than ``but``."""
+    def leader_lost(self, new_leader: int = 0) -> None:
+        """Retry or fail the writes that await a response, unless ``new_leader`` has them."""
         for request_id, sent in list(self._sent.items()):
-            if sent.leader != but:
+            if sent.leader != new_leader:
                 del self._sent[request_id]
                 self._repeat_or_fail(sent)
 
@@ -233,23 +233,23 @@ class Forwarding:
         if not self.waiting_commands:
             self._uncertain.clear()
 
-    def take_all(self) -> Proposal:
+    def take_unsent_and_retryable(self) -> Proposal:
         """Remove and return all unsent and retryable writes.
 
         The node calls this method when it becomes the leader, because it can then append the writes
         itself.
         """
         self.leader_lost()
-        return self.take_open()
+        return self.take_unsent()
 
-    def take_open(self) -> Proposal:
+    def take_unsent(self) -> Proposal:
         """Remove and return the writes that have not been sent yet."""
         waiting = self._open
         self._open = Proposal()
         self._uncount(waiting)
         return waiting
 
-    def take_back(self, proposal: Proposal) -> None:
+    def put_back(self, proposal: Proposal) -> None:
         """Queue writes that this node failed to append and that are safe to retry."""
         commands, size = proposal.size
         self.waiting_commands += commands
@@ -308,21 +308,21 @@ class Forwarding:
         Writes that have a deduplication id (``Origin``) are safe to retry and are queued again. All
         other writes fail with ``TimedOut``.
         """
-        uncertain = Proposal()
+        unrepeatable = Proposal()
         repeatable = Proposal()
         for item in sent.proposal.items:
             _, _, _, _, origin, _ = item
             if origin is None:
-                uncertain.items.append(item)
+                unrepeatable.items.append(item)
             else:
                 repeatable.items.append(item)
 
         if repeatable.items:
             self._uncertain.update(filter(None, repeatable.origins))
             self._requeue(repeatable, sent.since_ns)
-        if uncertain.items:
+        if unrepeatable.items:
             self._fail(
-                uncertain,
+                unrepeatable,
                 TimedOut(
                     "The leader was lost before it responded, and the change may still be "
                     "applied. Check the state before retrying."

@@ -5,25 +5,28 @@ the current segment is still free. This space is the *reserve*. A write may use 
 three tests:
 
 1. The write is needed to keep the registered instances accurate (see ``essential_writes``).
-2. If the write removes an instance from use, enough space is left to register instances again.
-   Otherwise, the reserve could end in the middle of a provider's restart, and the provider would
-   stay unregistered. Removals therefore stop first, and the remaining instances stay in use.
-3. The sender's budget is not used up. Each *tenant* (a group of identities, see ``tenants``) has
-   two budgets: one for the writes of its clients, and one for the writes that nodes make about its
-   sessions and checks. A budget may spend only half as much as is still free, so it gets at most a
-   third of the reserve.
+2. If the write removes an instance from use, ``free >= 8 * spent + 256 KiB`` must hold. Otherwise,
+   the space could run out in the middle of a provider's restart, after the old instance was
+   removed and before the new one is registered.
+3. ``free >= 2 * spent`` must hold, where ``spent`` includes the write itself.
 
-An identity that shares its tenant with others also has budgets of its own. Its spending is added to
-the tenant's and thus counts twice, which leaves half of the tenant's part to the other identities.
+``free`` is what is left of the reserve, and ``spent`` is what the sender has used since the disk
+became full. For example, take a reserve of 9 MiB and a single sender. Its removals stop just before
+it has spent 1 MiB (8 MiB are free), and its other writes stop at 3 MiB (6 MiB are free).
+
+Spending is counted in *budgets*. Each write is charged to a budget of its sender's identity, and to
+one of its *tenant* (a group of identities, see ``tenants``). ``spent`` is the sum of the two, so an
+identity that has spent a lot is stopped before the others in its tenant. An identity that belongs
+to no group is its own tenant, and is charged only once.
 
 The accepted writes go through the log as usual, so every API and watch sees them.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from waypost._protocol.native import commands
+from waypost._protocol.native.commands import ActFor, Command, Origin
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.essential_writes import (
@@ -33,7 +36,7 @@ from waypost._server.registry.writes.essential_writes import (
     is_removal,
 )
 from waypost._server.registry.writes.remote_owner import RemoteOwner
-from waypost._server.registry.writes.replica import Item, Proposal, Replica
+from waypost._server.registry.writes.replica import Owner, Proposal, Replica
 from waypost._server.tenants import tenant_of
 
 ENTRY_BYTES: Final = 1_536
@@ -43,11 +46,10 @@ The entry, its commit record and the mark of its sync each fill up a sector of 5
 """
 WRITE_BYTES: Final = 32
 """The space for the sequence number and the headers of one write."""
+_WRITE_FACTOR: Final = 2
+"""A write requires ``free >= 2 * spent``, so one tenant cannot use up the space of the others."""
 _REMOVAL_FACTOR: Final = 8
-"""A removal requires this many times the spending of its budget to be free.
-
-Removals then end at a ninth of the reserve, which leaves twice as much for registering again.
-"""
+"""A removal requires ``free >= 8 * spent``, so removals stop well before registrations do."""
 _REREGISTRATION_BYTES: Final = 256 << 10
 """The space that removals always leave, because a new leader does not know the earlier spending.
 
@@ -55,13 +57,48 @@ A tenant's part of it is enough for about 50 writes.
 """
 
 
+class _Write(NamedTuple):
+    """A queued write. This is a ``replica.Item`` with names for its fields."""
+
+    encoded: bytes
+    commands: list[Command]
+    owner: Owner
+    """The object that is notified of the write's outcome."""
+    request_id: int
+    origin: Origin | None
+    """The id by which a repetition of the write is recognized."""
+    protocol: str
+    """The protocol in which a client has sent the write, or "" if none is recorded."""
+
+    @property
+    def size(self) -> int:
+        """The number of bytes that the write adds to a log entry."""
+        client = self.origin.client if self.origin else ""
+        return len(self.encoded) + len(self.protocol) + len(client) + WRITE_BYTES
+
+    @property
+    def is_from_client(self) -> bool:
+        """Whether a client has sent the write, as opposed to a node."""
+        # An authenticated client's write begins with an ``ActFor`` command, which names the sender.
+        names_sender = bool(self.commands) and isinstance(self.commands[0], ActFor)
+        return self.protocol != "" or names_sender
+
+
 class _Budget(NamedTuple):
-    """The key under which spending is counted."""
+    """The key under which spending is counted.
+
+    Each party has two budgets: one for the writes that its clients send, and one for the writes
+    that nodes make about its sessions and health checks.
+    """
 
     party: str
     """An identity or a tenant."""
     is_from_client: bool
-    """True for the writes that the party's clients send, and False for those that nodes make."""
+
+
+def _budgets_of(identity: str, *, is_from_client: bool) -> set[_Budget]:
+    """Return the budgets of an identity and of its tenant, or one budget if they are the same."""
+    return {_Budget(identity, is_from_client), _Budget(tenant_of(identity), is_from_client)}
 
 
 class Reserve:
@@ -72,102 +109,112 @@ class Reserve:
         """Returns whether the log still has the given number of bytes free."""
         self._spent: Counter[_Budget] = Counter()
         """The bytes that each budget has used since the disk became full."""
-        self._charged: Counter[_Budget] = Counter()
+        self._spent_on_batch: Counter[_Budget] = Counter()
         """The part of ``_spent`` that the latest batch has added."""
 
     def refund(self) -> None:
         """Cancel the charges of the latest batch, because the log has not stored it."""
-        self._spent -= self._charged
-        self._charged.clear()
+        self._spent -= self._spent_on_batch
+        self._spent_on_batch.clear()
 
-    def reject_others(self, replica: Replica) -> None:
-        """Fail the writes of the open batch that may not use the reserve, and count the rest."""
-        accepted: list[Item] = []
+    def ration_open_batch(self, replica: Replica) -> None:
+        """Reduce the batch that the leader appends next to the writes that may use the reserve.
+
+        These writes are charged to their budgets and put back into the batch. The others fail.
+        """
+        accepted: list[_Write] = []
         if replica.has_open_batch:
-            self._charged.clear()
+            self._spent_on_batch.clear()
         while replica.has_open_batch:  # The owner of a failed write may offer other writes at once.
             accepted += self._select(replica.take_open(), replica.catalog)
 
-        for item in accepted:
-            replica.offer(*item)
+        for write in accepted:
+            replica.offer(*write)
         replica.mark_admitted()
 
-    def _select(self, batch: Proposal, catalog: Catalog) -> Iterator[Item]:
+    def _select(self, batch: Proposal, catalog: Catalog) -> Iterator[_Write]:
         """Yield the writes that may use the reserve, and fail the others."""
-        items = batch.items
+        writes = [_Write(*item) for item in batch.items]
         allowed = [
-            self._admit(item, catalog, is_carried_over=number < batch.admitted)
-            for number, item in enumerate(items)
+            self._admit(write, catalog, is_carried_over=number < batch.admitted)
+            for number, write in enumerate(writes)
         ]
 
-        # The writes that a follower forwarded together get one response, so they fail together.
+        # The writes that a follower forwarded together share one ``RemoteOwner``. They get one
+        # response, so they fail together.
         failing: set[RemoteOwner] = set()
-        for item, is_allowed in zip(items, allowed, strict=True):
-            _, _, owner, _, _, _ = item
-            if not is_allowed and isinstance(owner, RemoteOwner):
-                failing.add(owner)
+        for write, is_allowed in zip(writes, allowed, strict=True):
+            if not is_allowed and isinstance(write.owner, RemoteOwner):
+                failing.add(write.owner)
 
-        for item, is_allowed in zip(items, allowed, strict=True):
-            _, _, owner, request_id, _, _ = item
-            fails_with_others = isinstance(owner, RemoteOwner) and owner in failing
+        for write, is_allowed in zip(writes, allowed, strict=True):
+            fails_with_others = isinstance(write.owner, RemoteOwner) and write.owner in failing
             if is_allowed and not fails_with_others:
-                yield item
+                yield write
             else:
-                owner.failed(request_id, refusal(None, is_writable=False, is_in_doubt=False))
+                error = refusal(None, is_writable=False, is_in_doubt=False)
+                write.owner.failed(write.request_id, error)
 
-    def _admit(self, item: Item, catalog: Catalog, *, is_carried_over: bool) -> bool:
-        """Charge a write to its budget and return True, unless the write is not allowed.
+    def _admit(self, write: _Write, catalog: Catalog, *, is_carried_over: bool) -> bool:
+        """Charge a write to its budgets and return True, unless the write is not allowed.
 
         A write is *carried over* if it was accepted for the previous log entry but did not fit into
-        it. Such a write has already been charged for its own size.
+        it. Such a write has already passed the tests on its sender's spending.
         """
-        encoded, write, _, _, origin, protocol = item
-        if not all(map(is_essential, write)):
+        if not all(map(is_essential, write.commands)):
             return False
 
-        first = write[0] if write else None
+        first = write.commands[0] if write.commands else None
         identity = identity_behind(first, catalog)
         may_remove = is_carried_over or self._has_room_to_reregister(identity)
-        if not may_remove and is_removal(write, catalog):
+        if not may_remove and is_removal(write.commands, catalog):
             return False
         if not identity and isinstance(first, EVICTING):
             return True  # The node removes something without an owner, so no budget applies.
 
-        is_from_client = bool(protocol) or isinstance(first, commands.ActFor)
-        client = origin.client if origin else ""
-        size = len(encoded) + len(protocol) + len(client) + WRITE_BYTES
-        budgets = [_Budget(identity, is_from_client), _Budget(tenant_of(identity), is_from_client)]
-        return self._charge(budgets, size, is_carried_over=is_carried_over)
-
-    def _charge(self, budgets: Sequence[_Budget], size: int, *, is_carried_over: bool) -> bool:
-        """Charge a write of ``size`` bytes to the budgets, or return False if there is no room."""
-        # Compute the spending of each budget with this write, but do not store it yet.
-        spent: dict[_Budget, int] = {}
-        for budget in budgets:
-            spent[budget] = self._spent[budget]
-            if budget not in self._charged:  # Each budget pays once for the entry's overhead.
-                spent[budget] += ENTRY_BYTES
-            if not is_carried_over:
-                spent[budget] += size
-
+        budgets = _budgets_of(identity, is_from_client=write.is_from_client)
         if is_carried_over:
-            # The budget has allowed this write, but other writes may have used the space since.
-            needed = size + ENTRY_BYTES
-        else:
-            needed = 2 * sum(spent.values())  # A budget may spend half as much as is still free.
-        if not self._has_room(needed):
+            return self._charge_carried_over(budgets, write.size)
+        return self._charge_new(budgets, write.size)
+
+    def _charge_new(self, budgets: set[_Budget], size: int) -> bool:
+        """Charge a write of ``size`` bytes, or return False if its sender has spent too much."""
+        costs = {budget: size + self._unpaid_overhead(budget) for budget in budgets}
+        spent = self._total_spent(budgets) + sum(costs.values())
+        if not self._has_room(_WRITE_FACTOR * spent):
             return False
 
-        for budget, total in spent.items():
-            self._charged[budget] += total - self._spent[budget]
-            self._spent[budget] = total
+        for budget, cost in costs.items():
+            self._spend(budget, cost)
         return True
+
+    def _charge_carried_over(self, budgets: set[_Budget], size: int) -> bool:
+        """Charge only the new entry's overhead, because the write's own size is already paid.
+
+        Return False if other writes have used up the space since the write was accepted.
+        """
+        if not self._has_room(size + ENTRY_BYTES):
+            return False
+
+        for budget in budgets:
+            self._spend(budget, self._unpaid_overhead(budget))
+        return True
+
+    def _unpaid_overhead(self, budget: _Budget) -> int:
+        """Return the entry's overhead for a budget's first write in the batch, and 0 after that."""
+        return 0 if budget in self._spent_on_batch else ENTRY_BYTES
+
+    def _spend(self, budget: _Budget, cost: int) -> None:
+        self._spent[budget] += cost
+        self._spent_on_batch[budget] += cost
+
+    def _total_spent(self, budgets: set[_Budget]) -> int:
+        return sum(self._spent[budget] for budget in budgets)
 
     def _has_room_to_reregister(self, identity: str) -> bool:
         """Return True if an identity could still register instances again after removing them."""
-        # That may need both budgets: the client registers, and a node reports the health check.
-        parties = {identity, tenant_of(identity)}
-        by_clients = sum(self._spent[_Budget(party, is_from_client=True)] for party in parties)
-        by_nodes = sum(self._spent[_Budget(party, is_from_client=False)] for party in parties)
+        # That needs both kinds of budget: the client registers, and a node reports the check.
+        by_clients = self._total_spent(_budgets_of(identity, is_from_client=True))
+        by_nodes = self._total_spent(_budgets_of(identity, is_from_client=False))
         spent = max(by_clients, by_nodes)
         return self._has_room(_REMOVAL_FACTOR * spent + _REREGISTRATION_BYTES)

@@ -38,6 +38,8 @@ RETRY_S: Final = 0.005
 
 The delay is long enough to avoid a busy loop, and short enough to add little latency.
 """
+_NO_LEADER: Final = 0
+"""The node id that stands for no leader. Nothing is forwarded to it."""
 FORWARDED_BYTES_MAX: Final = 32 << 20
 """The queue size above which the leader rejects forwarded writes.
 
@@ -49,11 +51,15 @@ connected directly to the leader.
 class WriteQueue:
     """The pending writes of one node.
 
-    ``offer`` queues a write, and ``flush`` passes it on. The route depends on ``leads``:
+    ``offer`` queues a write, and ``flush`` passes it on. The route depends on the node's role:
 
     - The leader collects writes in the open batch of its ``Replica``, and appends them to the log.
     - A follower collects writes in ``forwarding``, and sends them to the leader. They arrive there
-      through ``take``, and are offered again with a ``RemoteOwner``.
+      through ``on_peer_frame``, and are offered again with a ``RemoteOwner``.
+    - If etcd stores the log, there is no leader, and every node appends its own writes.
+
+    In every role, ``forwarding`` also holds the writes that wait for a retry. ``_reroute`` then
+    either leaves them there to be sent, or moves them back to the open batch.
 
     The *owner* of a write is the object that receives its outcome.
     """
@@ -73,16 +79,16 @@ class WriteQueue:
         """The remaining space of the log while the disk is full, and None otherwise."""
         self.shut_out: tuple[str, ...] = ()
         """The names of the writes that the option --shut-out refuses (see ``names_of``)."""
-        self.leads = False
-        """Whether this node appends to the log itself. With the etcd engine, every node does."""
-        self.leader_nid = 0
-        """The leader's node id, or 0 if there is none, as with the etcd engine."""
+        self.can_append = False
+        """Whether this node appends to the log itself, as the leader or because etcd is used."""
+        self.leader_nid = _NO_LEADER
+        """The leader's node id. There is no leader during an election, and never with etcd."""
 
         self._replica = replica
         self._clock = clock
         self._wall_ms = wall_ms
         self._log: OrderedLog | None = None
-        """The replicated log, or None until the first call of ``changed``."""
+        """The replicated log, or None until the first call of ``on_log_changed``."""
         self.cluster_clock = ClusterClock(wall_ms)
 
         self._is_flush_due = False
@@ -90,6 +96,8 @@ class WriteQueue:
         self._is_retry_due = False
         """Whether a call of ``_retry`` is already scheduled."""
         self._gathering = Gathering(timers, on_end=self.flush_soon)
+        self._may_offers_wait = False
+        """True while ``gather`` runs its callback, whose writes need no immediate flush."""
 
         self._timers = timers
         self.slow_log = SlowLog(clock())
@@ -148,36 +156,35 @@ class WriteQueue:
                 owner.failed(request_id, error)
                 return
 
-        if self.leads:
+        if self.can_append:
             self._replica.offer(part, commands, owner, request_id, origin, protocol)
         else:
             self.forwarding.offer(part, commands, owner, request_id, origin, protocol)
 
-        self._gathering.is_active = False  # An ordinary write must not wait for the gathered ones.
-        if not self._is_flush_due:
-            self.flush_soon()
+        if not self._may_offers_wait:
+            self._gathering.is_active = False  # An ordinary write ends the delay for all writes.
+            if not self._is_flush_due:
+                self.flush_soon()
 
     def is_shut_out(self, commands: list[Command]) -> bool:
         """Return True if the operator keeps this write out of the log."""
         return not names_of(commands).isdisjoint(self.shut_out)
 
-    def gather(self, session: str, offer: Callable[[], None]) -> None:
-        """Call ``offer``, whose write may wait for other clients that attach their sessions."""
+    def gather(self, session: str, submit: Callable[[], None]) -> None:
+        """Queue a write of a connecting client, which may wait for those of other such clients.
+
+        ``submit`` is a callback that passes the write to ``offer``.
+        """
         pending_commands, _ = self.waiting()
         self._gathering.record_arrival(session, has_pending_writes=pending_commands > 0)
-        self._offer_without_flush(offer)
-        self.flush_soon()  # This does nothing while the queue is gathering.
 
-    def _offer_without_flush(self, offer: Callable[[], None]) -> None:
-        """Call ``offer``, but keep its write from ending the gathering or scheduling a flush."""
-        was_gathering = self._gathering.is_active
-        was_flush_due = self._is_flush_due
-        self._is_flush_due = True  # Keep ``offer`` from scheduling a flush.
+        previous = self._may_offers_wait
+        self._may_offers_wait = True
         try:
-            offer()
+            submit()
         finally:
-            self._gathering.is_active = was_gathering
-            self._is_flush_due = was_flush_due
+            self._may_offers_wait = previous
+        self.flush_soon()  # This does nothing while the queue is gathering.
 
     # Passing the writes on
 
@@ -187,7 +194,7 @@ class WriteQueue:
         if self._is_flush_due or self._gathering.is_active or log is None:
             return
 
-        if self.leads:
+        if self.can_append:
             is_due = not log.is_busy and self._replica.has_open_batch
         else:
             is_due = self.forwarding.has_open
@@ -202,12 +209,12 @@ class WriteQueue:
         if log is None:
             return
 
-        if self.leads and self.reserve is not None and not log.is_busy:
+        if self.can_append and self.reserve is not None and not log.is_busy:
             # The disk is full. Fail the writes that may not use the log's reserved space, which
             # may leave the open batch empty.
-            self.reserve.reject_others(self._replica)
+            self.reserve.ration_open_batch(self._replica)
 
-        if not self.leads:
+        if not self.can_append:
             self.forwarding.flush(self.leader_nid)
         elif self._replica.has_open_batch and not log.is_busy:
             # Each entry carries the cluster time, which all nodes use when they apply it.
@@ -229,50 +236,52 @@ class WriteQueue:
 
     # Leader changes, timeouts and retries
 
-    def changed(self, log: OrderedLog) -> bool:
+    def on_log_changed(self, log: OrderedLog) -> bool:
         """Reroute pending writes after a leader change. Return True if this node became leader."""
-        was_leader = self.leads
+        could_append = self.can_append
         previous_leader = self.leader_nid
         leader = log.leader_nid
 
         self._log = log
         self._reroute(log)
 
-        is_leader = self.leads and leader != 0  # With the etcd engine, no node is the leader.
-        has_led_already = was_leader and previous_leader == leader
-        return is_leader and not has_led_already
+        if not self.can_append or leader == _NO_LEADER:
+            return False  # This node is a follower, or etcd is used.
+        return not could_append or leader != previous_leader
 
     def _reroute(self, log: OrderedLog) -> None:
         """Adopt the log's leader, and move the pending writes to where they now belong.
 
-        They belong in the open batch if this node appends, and otherwise in ``forwarding``.
+        They belong in the open batch if this node can append, and otherwise in ``forwarding``.
         """
-        replica = self._replica
-        forwarding = self.forwarding
-        has_stepped_down = self.leads and not log.can_append
-
-        self.leads = log.can_append
+        has_stepped_down = self.can_append and not log.can_append
+        self.can_append = log.can_append
         leader = log.leader_nid
-        # With the etcd engine, there is no leader and every node appends directly. After a switch
-        # to etcd, the former leader is still running and will respond to the writes that were
-        # forwarded to it. Do not retry those writes.
-        every_node_appends = self.leads and not leader
 
-        if has_stepped_down and replica.has_open_batch:
-            forwarding.take_back(replica.take_open())
-        if leader != self.leader_nid:
-            self.leader_nid = leader
-            if not every_node_appends:
-                forwarding.leader_lost(but=leader)
+        if has_stepped_down and self._replica.has_open_batch:
+            self.forwarding.put_back(self._replica.take_open())
 
-        if self.leads and forwarding.has_waiting:
-            waiting = forwarding.take_open() if every_node_appends else forwarding.take_all()
-            for item in waiting.items:
-                replica.offer(*item)
+        uses_etcd = self.can_append and leader == _NO_LEADER
+        if uses_etcd:
+            # After a switch to etcd, the former leader is still running and will respond to the
+            # writes that were sent to it. Do not retry those writes, and move only the unsent ones.
+            self.leader_nid = _NO_LEADER
+            if self.forwarding.has_waiting:
+                self._add_to_open_batch(self.forwarding.take_unsent())
+        else:
+            if leader != self.leader_nid:
+                self.leader_nid = leader
+                self.forwarding.leader_lost(new_leader=leader)
+            if self.can_append and self.forwarding.has_waiting:
+                self._add_to_open_batch(self.forwarding.take_unsent_and_retryable())
 
         self.flush_soon()
 
-    def settled(self) -> None:
+    def _add_to_open_batch(self, writes: Proposal) -> None:
+        for item in writes.items:
+            self._replica.offer(*item)
+
+    def on_entries_applied(self) -> None:
         """Complete the forwarded writes that this node has applied, and schedule the next batch."""
         self.forwarding.applied(self._replica.catalog.revision)
         if not self._is_flush_due:
@@ -287,11 +296,11 @@ class WriteQueue:
         revision = self._replica.catalog.revision
         extension_ns = self.slow_log.tick(now_ns, revision, is_committing=is_committing)
         self.forwarding.extend(extension_ns)
-        forward_to = 0 if self.leads else self.leader_nid  # 0 means that nothing is sent.
+        forward_to = _NO_LEADER if self.can_append else self.leader_nid
         self.forwarding.tick(now_ns, forward_to)
         return extension_ns
 
-    def refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
+    def on_batch_refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
         """Retry or fail a batch that the log failed to commit.
 
         If ``is_certain`` is false, the outcome is unknown and the batch may still be applied.
@@ -299,18 +308,21 @@ class WriteQueue:
         if is_certain and self.reserve is not None:
             self.reserve.refund()
 
-        # Only a temporary lack of a working log is worth a retry, unlike a full disk, for example.
-        retryable_type = Unavailable if is_certain else TimedOut
-        if self.failure is None and type(error) is retryable_type:
-            self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
+        # Only a temporary lack of a working log is worth a retry. The test is for the exact type,
+        # because a subclass names a more specific cause, such as a full disk.
+        was_unavailable = is_certain and type(error) is Unavailable
+        has_timed_out = not is_certain and type(error) is TimedOut
+
+        if self.failure is None and (was_unavailable or has_timed_out):
+            self._retry_later(self._replica.take_sealed(batch_id), error, is_certain=is_certain)
         else:
             self._replica.refused(batch_id, error)
 
     def _retry_later(self, proposal: Proposal, error: WaypostError, *, is_certain: bool) -> None:
-        """Requeue the writes that are safe to retry, and fail the others."""
+        """Keep the writes that are safe to retry in ``forwarding``, and fail the others."""
         repeatable = Proposal()
         for item in proposal.items:
-            _, _, owner, request_id, origin, _ = item
+            _part, _commands, owner, request_id, origin, _protocol = item
             is_safe_to_retry = is_certain or origin is not None
             # A forwarded write is returned to its follower, which decides about the retry.
             if isinstance(owner, RemoteOwner) or not is_safe_to_retry:
@@ -319,7 +331,7 @@ class WriteQueue:
                 repeatable.items.append(item)
 
         if repeatable.items:
-            self.forwarding.take_back(repeatable)
+            self.forwarding.put_back(repeatable)
             self._schedule_retry()
 
     def _schedule_retry(self) -> None:
@@ -330,10 +342,9 @@ class WriteQueue:
             self._timers.call_later(RETRY_S, self._retry)
 
     def _retry(self) -> None:
+        """Send the writes in ``forwarding`` to the leader, or append them if this node can."""
         self._is_retry_due = False
         if self._log is not None and self.failure is None:
-            # The writes to retry wait in ``forwarding``. Rerouting sends them to the leader, or
-            # moves them to the open batch if this node leads.
             self._reroute(self._log)
 
     def refuse_all(self, error: WaypostError) -> None:
@@ -344,7 +355,7 @@ class WriteQueue:
 
     # Frames from peers
 
-    def take(self, src: int, kind: int, body: bytes) -> None:
+    def on_peer_frame(self, src: int, kind: int, body: bytes) -> None:
         """Handle a peer frame that contains forwarded writes or their outcomes."""
         forwarding = self.forwarding
         replica = self._replica

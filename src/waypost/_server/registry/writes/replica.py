@@ -87,7 +87,10 @@ class Proposal:
     def __init__(self) -> None:
         self.items: list[Item] = []
         self.admitted = 0
-        """The number of leading writes that the reserve of a full disk has already accepted."""
+        """The number of writes at the front that may already use the log's last free space.
+
+        This matters only while the disk is full, when ``full_disk.Reserve`` rations that space.
+        """
 
     @property
     def parts(self) -> list[bytes]:
@@ -134,7 +137,7 @@ class Proposal:
     ) -> None:
         """Report the outcomes of each write to the write's submitter."""
         for item, revision, write_outcomes in zip(self.items, revisions, outcomes, strict=True):
-            _, _, owner, request_id, _, _ = item
+            _part, _commands, owner, request_id, _origin, _protocol = item
             try:
                 owner.completed(request_id, revision, write_outcomes)
             except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
@@ -142,7 +145,7 @@ class Proposal:
 
     def failed(self, error: WaypostError, on_bug: OnBug) -> None:
         """Report an error to the submitter of each write."""
-        for _, _, owner, request_id, _, _ in self.items:
+        for _part, _commands, owner, request_id, _origin, _protocol in self.items:
             try:
                 owner.failed(request_id, error)
             except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
@@ -188,7 +191,7 @@ class Replica:
         self.waiting_bytes += len(part)
 
     def mark_admitted(self) -> None:
-        """Record that the reserve of a full disk has accepted all writes of the open batch."""
+        """Record that ``full_disk.Reserve`` has accepted all writes of the open batch."""
         self._open.admitted = len(self._open.items)
 
     def seal(self, stamp_ms: int, wall_ms: int = 0) -> tuple[int, bytes]:
@@ -229,7 +232,7 @@ class Replica:
         proposal.completed(revisions, applied.outcomes, self._on_bug)
         return applied
 
-    def take_back(self, batch_id: int) -> Proposal:
+    def take_sealed(self, batch_id: int) -> Proposal:
         """Remove and return the writes of a rejected batch, so that they can be retried."""
         proposal, _ = self._sealed.pop(batch_id)
         self._uncount(proposal)
@@ -281,7 +284,7 @@ def _writes_in_next_entry(items: list[Item]) -> int:
     """
     cost = 0
     for count, item in enumerate(items):
-        _, commands, _, _, _, _ = item
+        _part, commands, _owner, _request_id, _origin, _protocol = item
         for command in commands:
             # The ``ActFor`` of an authenticated write only names its sender.
             if type(command) is not ActFor:
