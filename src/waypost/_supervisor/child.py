@@ -71,15 +71,24 @@ class Program(Protocol):
 
 GoesOn = Callable[[], Awaitable[bool]]
 """Returns whether a program that has exited with status 0 lives on in a daemon that it started."""
-Start = Callable[[GoesOn], Awaitable[Program]]
-"""Starts a program or attaches to it, and returns its handle."""
 Stop = Callable[[int], None]
 """Asks the program to stop. The argument is the number of the signal that requested the stop."""
-Guard = Callable[[Program, Stop], Stop]
-"""Begins to watch a running program, which it may stop with the given function.
 
-It returns the function to call when the wrapper receives a stop signal.
-"""
+
+class Start(Protocol):
+    """A function that starts a program or attaches to it."""
+
+    def __call__(self, goes_on: GoesOn, /) -> Awaitable[Program]:
+        """Return the program's handle, which calls ``goes_on`` to recognize a daemon."""
+        ...
+
+
+class Guard(Protocol):
+    """A function that begins to watch a running program, and may stop it later."""
+
+    def __call__(self, program: Program, stop_program: Stop, /) -> Stop:
+        """Return the handler for the stop signals that the wrapper receives."""
+        ...
 
 
 def unguarded(_: Program, stop: Stop) -> Stop:
@@ -102,9 +111,9 @@ class _SupervisedProgram:
         self._goes_on = goes_on
         self._descendants_s = descendants_s
         self._stop_signal = 0
-        """The latest signal that ``end`` has sent, or 0 if it has sent none."""
+        """The latest signal that ``end`` has sent, or 0. ``exit_code`` excuses only this signal."""
         self._stop_requests = set[int]()
-        """All signals that ``end`` has sent."""
+        """All signals that ``end`` has sent. Dying from one, except SIGKILL, is not a crash."""
         self._forwarded = set[int]()
         """The other signals that this process has received and passed on."""
         self.why_killed = ""
@@ -117,8 +126,8 @@ class _SupervisedProgram:
         # Servers such as uvicorn raise the stop signal again after a clean shutdown. If such a
         # server were PID 1, it would survive that and exit with 0. A wrapper that is PID 1 in its
         # place reports the same code.
-        has_obeyed = status == -self._stop_signal and status != -signal.SIGKILL
-        if has_obeyed and os.getpid() == 1:
+        died_from_stop_signal = status == -self._stop_signal and status != -signal.SIGKILL
+        if died_from_stop_signal and os.getpid() == 1:
             return 0
         return shell_exit_code(status)
 
@@ -132,8 +141,8 @@ class _SupervisedProgram:
         if os.isatty(0):  # The program may have received Ctrl-C.
             requests.add(signal.SIGINT)
 
-        has_obeyed = signals.is_ended_by(status, requests - {signal.SIGKILL})
-        if has_obeyed or status == 0:
+        was_asked_to_stop = signals.is_ended_by(status, requests - {signal.SIGKILL})
+        if was_asked_to_stop or status == 0:
             return ""
         return f"the program {status_text(status)}"
 

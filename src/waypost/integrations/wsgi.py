@@ -22,9 +22,10 @@ _App = TypeVar("_App")
 def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     """Register a WSGI application while its server is running.
 
-    The hook patches the server, which then states its address. Any other server needs ``port``. All
-    workers share one instance. On SIGTERM, it is drained before the server receives the signal.
-    With gunicorn, use ``waypost.gunicorn.registered`` instead.
+    Waypost finds the address of a server that it supports, such as uWSGI, Waitress, Granian and the
+    development servers of Flask and Django. Any other server needs ``port``. All workers share one
+    instance. On SIGTERM, the instance is drained before the server receives the signal. With
+    gunicorn, use ``waypost.gunicorn.registered`` instead.
 
     Args:
         app: The WSGI application.

@@ -349,8 +349,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         health: The health state to match. The default, "resolvable", matches the healthy instances,
             or the suspect ones if none is healthy. If traffic is split between versions, this
-            applies to each version with a share, and the other versions match only if those do
-            not. "any" matches all.
+            applies to each version that has a share. The other versions match only if no version
+            with a share has a matching instance. "any" matches all.
         tags: Tags that an instance must all have.
         zone: The required zone, or "" for any zone.
         version: The required version, or "" for any version.
@@ -410,7 +410,8 @@ def validate_service(name: str) -> ServiceName:
             field="service",
         )
 
-    # Convert to lowercase first, because that turns the Kelvin sign into the letter "k".
+    # Convert to lowercase first, because ``written_name`` recognizes only ASCII names. ``lower``
+    # turns the Kelvin sign into "k", so the other order could leave a name in its dotted form.
     service = written_name(name.lower())
     if len(name) <= _CACHED_NAME_CHARS:
         if len(valid_services) >= _CACHED_NAMES:

@@ -112,16 +112,17 @@ class ProviderCall(SyncCall["httpx2.Response"]):
         base = url_of(choice.endpoint.instance).rstrip("/")
         self._suffix = url.removeprefix(base)
         """The path and query that the caller has appended to the provider's base URL."""
-        self.needs_tls = url.startswith("https:")
-        self._tls_name = choice.tls_name
-        # If two services share the address, an open connection may have been verified for the
-        # name of the other one.
-        self._may_reuse = not (self.needs_tls and choice.is_ambiguous)
         # Fail over only if the URL definitely belongs to this service. If the base URL ends with
         # "/api", then "/api/items" belongs to it, but "/api2" does not.
         is_under_base = not self._suffix or self._suffix.startswith(("/", "?"))
         self._may_fail_over = is_under_base and not choice.is_ambiguous
         self._chosen = choice.endpoint
+
+        self.needs_tls = url.startswith("https:")
+        self._tls_name = choice.tls_name
+        # If two services share the address, an open connection may have been verified for the
+        # name of the other one.
+        self._may_reuse = not (self.needs_tls and choice.is_ambiguous)
 
         self._headers = httpx2.Headers(options.get("headers"))
         timeouts = http.timeouts_of(options)
@@ -148,6 +149,8 @@ class ProviderCall(SyncCall["httpx2.Response"]):
             url = base.rstrip("/") + self._suffix if self._suffix else base
 
         is_first_attempt = len(self.tried) == 1  # ``tried`` already includes this attempt.
+        # A server may close a reused connection just as the request is sent. Take that risk only
+        # if the request may be repeated, and give every retry a new connection.
         keep_alive = self._may_reuse and self.is_idempotent and is_first_attempt
         instance = endpoint.instance
         if mutual_tls := context_for(instance, self.route.service):

@@ -56,6 +56,7 @@ class ServiceRegistry:
         """
         self._embedded: ServerThread | None = None
         self.address = address or ""
+        # The address may contain a token. Keep it out of the local variables of a traceback.
         address = conceal(address)
         if embedded:
             if address is not None:

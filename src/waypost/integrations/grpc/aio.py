@@ -100,6 +100,7 @@ class _AioChannel(NamedChannel, grpc.aio.Channel):
 
     async def close(self, grace: float | None = None) -> None:
         # Yield to the event loop, so that newly created calls can start before the channel closes.
+        # A call needs two iterations: one that creates its task, and one in which the task begins.
         for _ in range(2):
             await asyncio.sleep(0)
         self.is_closed = True

@@ -31,9 +31,12 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
     """
     conceal_registry(options)
     validate_hook_options(options)
-    # The patch for gunicorn does the registration, for each name in ``automatic``. The returned
-    # hook only checks the worker class.
-    automatic[name] = Hook(name, options).settings.options
+
+    # Constructing a ``Hook`` validates the name and the options. Only its options are needed.
+    checked_options = Hook(name, options).settings.options
+    # ``automatic`` holds the services that a patched server registers by itself. The entry there
+    # causes the registration, and the returned function only checks the worker class.
+    automatic[name] = checked_options
     patch_servers()
 
     def when_ready(server: Any) -> None:

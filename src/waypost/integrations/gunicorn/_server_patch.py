@@ -5,8 +5,13 @@ reports its state to the owner. Under ``waypost run``, that command is the owner
 gunicorn's master (the ``Arbiter``) is the owner if it knows the service name, so that the instance
 survives the replacement of all workers.
 
-The master knows the names in ``automatic``, which are configured outside the application's code,
-and the names in the hooks of a preloaded application.
+The master learns service names from two sources:
+
+- ``automatic``, a global dictionary of service names and their options. It is filled without a
+  change to the application, for example by ``waypost.gunicorn.registered`` in gunicorn's
+  configuration file.
+- The *hooks* of the application, if gunicorn preloads it in the master. A hook is the object that
+  a call such as ``waypost.wsgi.registered(app, "orders")`` attaches to an application.
 """
 
 import os
@@ -23,7 +28,7 @@ from waypost._lifecycle.lifespan import follow_lifespan
 from waypost._lifecycle.measured_apps import is_callable_with
 from waypost._lifecycle.measured_asgi import MeasuredAsgi
 from waypost._lifecycle.measured_wsgi import MeasuredWsgi
-from waypost._lifecycle.observer import stop_signal
+from waypost._lifecycle.observer import stop_signal as worker_stop_signal
 from waypost._lifecycle.settings import InstanceSettings, hook_key, read_variables
 from waypost._lifecycle.sockets import Listening
 from waypost._lifecycle.stop_signal import StopSignal
@@ -33,8 +38,8 @@ from waypost.integrations._servers.hooking import ObservedRun, addresses_of, ann
 
 _announcement: Final = ExitStack()
 """Holds the current announcement of the server's addresses to ``waypost run``."""
-_versions: Final[dict[str, str]] = {}
-"""The version of each name when the application was last loaded."""
+_loaded_versions: Final[dict[str, str]] = {}
+"""The version of each service in ``automatic`` when the application was last loaded."""
 
 
 def install(module: Any) -> None:
@@ -45,31 +50,46 @@ def install(module: Any) -> None:
 
 
 def _post_worker_init_of(config: Any) -> Any:
-    """Return a ``post_worker_init`` hook that runs the user's hook and then observes the worker."""
-    user_hook = config.settings["post_worker_init"].get()
-    return partial(_init_worker, user_hook)
+    """Return a ``post_worker_init`` callback that runs the user's, and then observes the worker."""
+    user_callback = config.settings["post_worker_init"].get()
+    return partial(_init_worker, user_callback)
 
 
 def _announce(socket_names: Any) -> None:
     """Tell ``waypost run`` the server's addresses, and only then withdraw the previous ones."""
     previous_announcement = _announcement.pop_all()
-    with previous_announcement:
+    try:
         addresses = [Listening.at(name) for name in socket_names]
         _announcement.enter_context(announced("gunicorn", addresses))
+    finally:
+        previous_announcement.close()
 
 
 def _arbiter_setup(original: Any, _: Any, args: Any, kwargs: Any) -> None:
     """Wrap ``Arbiter.setup``, which applies the configuration at the start and at each reload."""
     (app,) = args
-    is_preloaded = app.callable is not None
+    # With preloading, the first ``setup`` loads the application, and a reload keeps it. An
+    # application that exists before ``original`` runs therefore shows such a reload.
+    keeps_application = app.callable is not None
     _announce(app.cfg.address)
     original(*args, **kwargs)
 
-    # A reload does not load a preloaded application again, so its version must not change.
+    if keeps_application:
+        _restore_versions()
+    _record_versions()
+
+
+def _record_versions() -> None:
+    """Remember the version of each service, for the next reload."""
     for name, options in automatic.items():
-        if is_preloaded and name in _versions:
-            options["version"] = _versions[name]
-        _versions[name] = options.get("version") or os.environ.get(VERSION_VARIABLE, "")
+        _loaded_versions[name] = options.get("version") or os.environ.get(VERSION_VARIABLE, "")
+
+
+def _restore_versions() -> None:
+    """Undo a reload's changes to the versions, because the application's code is still the same."""
+    for name, options in automatic.items():
+        if name in _loaded_versions:
+            options["version"] = _loaded_versions[name]
 
 
 def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
@@ -81,7 +101,7 @@ def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
         for name, options in automatic.items()
     ]
     for hook in hooks_in(arbiter.app.callable):
-        hook.on_served()
+        hook.on_served()  # The hook no longer needs to look for a server by itself.
         settings.append(hook.settings)
 
     by_service = {hook_key(instance.name): instance for instance in settings}
@@ -99,7 +119,9 @@ def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
     from waypost._lifecycle.owner import Owner
     from waypost._lifecycle.workers import SoleWorker
 
+    # ``SoleWorker`` means that no other process competes for the ownership of the instance.
     owners = {hook_key(instance.name): Owner.start(instance, SoleWorker()) for instance in settings}
+    # The workers are forked later. They inherit this dictionary, and find their owner in it.
     parent_owners.update({service: owner.address for service, owner in owners.items()})
 
     def drain() -> None:
@@ -120,23 +142,39 @@ def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
         original_halt(reason, exit_status)
 
     arbiter.halt = halt
+
+    # On SIGTERM, drain first, and only then pass the signal to the master's own handler.
     StopSignal(drain).install()
 
 
-def _init_worker(user_hook: Any, worker: Any) -> None:
+def _init_worker(user_callback: Any, worker: Any) -> None:
     """Run the user's ``post_worker_init``, and make the worker report its state to the owner."""
-    user_hook(worker)
-    stop_signal.is_stopping = lambda: not worker.alive
+    user_callback(worker)
+    _connect_stop_signal(worker)
+    if not _is_observed_by_other_patch(worker):
+        _observe_application(worker)
+
+
+def _connect_stop_signal(worker: Any) -> None:
+    """Tell Waypost's SIGTERM handler in a worker how to detect and how to cause its stop."""
+    worker_stop_signal.is_stopping = lambda: not worker.alive
     # Stop the worker as SIGTERM does. SIGINT, which other servers treat in the same way, would make
     # a gunicorn worker cancel its requests.
-    stop_signal.stop_server = partial(worker.handle_exit, signal.SIGTERM, None)
+    worker_stop_signal.stop_server = partial(worker.handle_exit, signal.SIGTERM, None)
 
-    classes = str(worker.__class__.__mro__).lower()
-    if "uvicorn" in classes or "aiohttp" in classes:  # Their own patches apply.
-        return
 
+def _is_observed_by_other_patch(worker: Any) -> bool:
+    """Return True if the worker runs uvicorn or aiohttp, which have patches of their own."""
+    # Search the names of the worker's base classes, so that neither library must be imported.
+    class_names = str(worker.__class__.__mro__).lower()
+    return "uvicorn" in class_names or "aiohttp" in class_names
+
+
+def _observe_application(worker: Any) -> None:
+    """Wrap the worker's application to measure its load, and report when it begins to serve."""
     addresses = addresses_of(worker.sockets, worker.cfg.is_ssl)
     if hasattr(worker, "asgi"):
+        # An ASGI application serves once its lifespan has started, or at once if it gets none.
         observed = ObservedRun("gunicorn", worker.asgi, MeasuredAsgi, addresses)
         on_started = partial(observed.serve, addresses)
         worker.asgi = follow_lifespan(observed.app, on_started, observed.leave)

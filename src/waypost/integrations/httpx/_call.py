@@ -218,7 +218,8 @@ class SyncHttpxCall(_HttpxCall, SyncCall[Any]):
             self.restore_name_in_location(transport, response)
 
         if not self.should_read_ahead(response):
-            transport.watch(response)  # After a chunked body, see if the connection is reusable.
+            # After a chunked body, see if the connection is reusable.
+            transport.chunked_responses.watch(response)
             return response
 
         stream = response.stream
@@ -249,7 +250,8 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
             self.restore_name_in_location(transport, response)
 
         if not self.should_read_ahead(response):
-            transport.watch(response)  # After a chunked body, see if the connection is reusable.
+            # After a chunked body, see if the connection is reusable.
+            transport.chunked_responses.watch(response)
             return response
 
         stream = response.stream

@@ -2,8 +2,8 @@
 
 The patch is on the libraries' network transports, which custom transports extend or wrap. On its
 first request to a service, a transport gets an *adapter*, which is a load-balancing transport with
-the same settings. The transport stores the adapter in the attribute named by ``POOLS``, and closes
-it when it is closed itself.
+the same settings. The transport stores the adapter in an attribute, and closes it when it is closed
+itself.
 """
 
 from functools import wraps
@@ -17,6 +17,8 @@ from waypost.integrations._client_patches import (
     with_method,
 )
 
+_ADAPTER_ATTRIBUTE: Final = POOLS
+"""The attribute in which a transport stores its adapter. All client patches use the same name."""
 _POOL_OPTIONS: Final = "http1", "http2", "uds", "local_address", "retries", "socket_options"
 _POOL_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive_expiry"
 """httpcore's pool stores these options and limits in attributes with a leading underscore."""
@@ -58,10 +60,10 @@ def install(module: Any, registry: Any) -> None:
 def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any) -> Any:
     """Return an adapter with a transport's settings, or None to send the request as usual.
 
-    The adapter reaches each instance through an object of ``unpatched_class``. Such an object has
-    the attribute ``waypost_is_instance``, and gets no adapter of its own.
+    The adapter reaches each instance through an object of ``unpatched_class``. That object gets no
+    adapter of its own, because ``InstanceTransport`` sets ``waypost_is_instance`` on it.
     """
-    adapter = transport.__dict__.get(POOLS)
+    adapter = transport.__dict__.get(_ADAPTER_ATTRIBUTE)
     if adapter or hasattr(transport, "waypost_is_instance"):
         return adapter
 
@@ -89,14 +91,14 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
     adapter = transport_over(
         module, make_transport, balancer_for(registry), is_async=is_async, **options
     )
-    return transport.__dict__.setdefault(POOLS, adapter)
+    return transport.__dict__.setdefault(_ADAPTER_ATTRIBUTE, adapter)
 
 
 def _also_closing_adapter(original_close: Any) -> Any:
     @wraps(original_close)
     def close(self: Any, *arguments: Any, **options: Any) -> None:
         original_close(self, *arguments, **options)
-        if adapter := self.__dict__.pop(POOLS, None):
+        if adapter := self.__dict__.pop(_ADAPTER_ATTRIBUTE, None):
             adapter.close()
 
     return close
@@ -106,7 +108,7 @@ def _also_closing_async_adapter(original_close: Any) -> Any:
     @wraps(original_close)
     async def close(self: Any, *arguments: Any, **options: Any) -> None:
         await original_close(self, *arguments, **options)
-        if adapter := self.__dict__.pop(POOLS, None):
+        if adapter := self.__dict__.pop(_ADAPTER_ATTRIBUTE, None):
             await adapter.aclose()
 
     return close

@@ -5,10 +5,16 @@ with the base classes of one library.
 """
 
 from collections.abc import AsyncIterator, Iterator
+from functools import cache
 from typing import Any, Self
 
 from waypost._calls.open_body import OpenBody
-from waypost.integrations.httpx._connections import as_stream_of
+
+
+@cache
+def as_stream_of(module: Any, wrapper: type) -> Any:
+    """Return a subclass of a stream wrapper that the library accepts as a response's stream."""
+    return type(wrapper.__name__, (wrapper, module.SyncByteStream, module.AsyncByteStream), {})
 
 
 class _InstanceUrl:

@@ -137,8 +137,9 @@ class _AnyTransport:
     def _twin(self, transport_class: Any, request: Any) -> Any:
         """Return a transport with the same settings for the client that made ``request``.
 
-        An SDK hides which client it uses, and reports any exception as a connection error. A
-        transport therefore also serves the other library, and both blocking and async clients.
+        A third-party SDK that accepts a transport does not show which client it uses, and reports
+        any exception as a connection error. A transport therefore also serves the other library,
+        and both blocking and async clients.
         """
         for library_name in ("httpx2", "httpx"):
             library = sys.modules.get(library_name)
@@ -158,17 +159,17 @@ class _AnyTransport:
     def _twins_of(self, transport_class: "type[_AnyTransport]") -> list[Any]:
         return [twin for twin in self._twins.values() if isinstance(twin, transport_class)]
 
-    def _take_all(self) -> list[Any]:
-        """Return everything that closing this transport must close, and forget the pools."""
+    def _take_all(self, twin_class: "type[_AnyTransport]") -> list[Any]:
+        """Return everything that closing this transport must close, and forget the pools.
+
+        The caller closes in one way, blocking or async, so it gets only twins of ``twin_class``.
+        """
         # Remove the cached property's value. Reading the property would create a client.
         plain_client = vars(self).pop("_plain_client", None)
         to_close = [*self._pools.take_all(), self._direct]
         if plain_client:
             to_close.append(plain_client)
-        # The caller closes in one way, either blocking or async, so add only the twins of its kind.
-        own_prefix = self._class_prefix
-        twins = [twin for twin in self._twins.values() if twin._class_prefix == own_prefix]  # noqa: SLF001
-        return to_close + twins
+        return to_close + self._twins_of(twin_class)
 
 
 def _shared_ssl_context(module: Any, options: TransportOptions) -> Any:
@@ -241,7 +242,7 @@ class SyncHttpxTransport(_AnyTransport):
 
     def close(self) -> None:
         """Close all connections."""
-        for transport in self._take_all():
+        for transport in self._take_all(SyncHttpxTransport):
             transport.close()
 
     async def handle_async_request(self, request: Any) -> Any:
@@ -301,7 +302,7 @@ class AsyncHttpxTransport(_AnyTransport):
 
     async def aclose(self) -> None:
         """Close all connections."""
-        for transport in self._take_all():
+        for transport in self._take_all(AsyncHttpxTransport):
             await transport.aclose()
 
     def handle_request(self, request: Any) -> Any:

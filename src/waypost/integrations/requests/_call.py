@@ -43,9 +43,18 @@ def send_by_name(
         outgoing = outgoing.copy()
         del outgoing.headers["Proxy-Authorization"]
 
-    target = f"{url.path}?{url.query}"
-    origin = (host, port, url.scheme == "https")
-    new_call = partial(_RequestsCall, router, pools, route, outgoing, target, origin, options)
+    new_call = partial(
+        _RequestsCall,
+        router,
+        pools,
+        route,
+        request=outgoing,
+        target=f"{url.path}?{url.query}",
+        host=host,
+        port=port,
+        needs_tls=url.scheme == "https",
+        options=options,
+    )
     response = run_with_retry(
         new_call, adapter.max_retries, request.method or "", url.path, request.body
     )
@@ -116,15 +125,20 @@ class _RequestsCall(Urllib3Call[requests.Response]):
         router: CallRouter,
         pools: InstancePools[InstanceAdapter],
         route: Route,
+        *,
         request: requests.PreparedRequest,
         target: str,
-        origin: tuple[str, int | None, bool],
+        host: str,
+        port: int | None,
+        needs_tls: bool,
         options: Mapping[str, Any],
     ) -> None:
         self._pools = pools
         self._request = request
         self._options = options
-        self._host, self._port, self.needs_tls = origin
+        self._host = host
+        self._port = port
+        self.needs_tls = needs_tls
         super().__init__(
             router,
             route,

@@ -48,6 +48,7 @@ def install(module: Any, registry: Any) -> None:
 
         pools = adapter.__dict__.get(POOLS)
         if pools is None:
+            # Attempts bypass any later patch of ``send``, so a tracer sees each request only once.
             unpatched_class = with_method(InstanceAdapter, "send", original_send)
             parent = weakref.proxy(adapter)  # A cycle would keep a dropped adapter's pools open.
             new_pools = InstancePools(lambda _, destination: unpatched_class(destination, parent))

@@ -48,8 +48,8 @@ class Urllib3Call(SyncCall[_R]):
         self._headers = headers
         self._body = body
         self._timeout = timeout
-        self._total_s, self._connect_s, self.read_timeout_s = _split_timeout(timeout)
-        timeout_s = self._total_s or timeout_of_call(self._connect_s, self.read_timeout_s)
+        self._total_s, self._callers_connect_s, self.read_timeout_s = _split_timeout(timeout)
+        timeout_s = self._total_s or timeout_of_call(self._callers_connect_s, self.read_timeout_s)
         can_resend = isinstance(body, _WHOLE_BODIES)
         super().__init__(router, route, method, can_resend, timeout_s)
 
@@ -115,17 +115,19 @@ class Urllib3Call(SyncCall[_R]):
         """
         instance = endpoint.record.instance
         limit_s = self.limit_s  # The time limit of this attempt, or infinity if it has none.
-        target = target_of(instance.service, instance.host, instance.port)
-        age_checked = endpoint if self.checks_age else None
-        body_timeout_s = self.read_timeout_s or self._total_s
-        is_limited = limit_s < inf
-        current_attempt.set(
-            Attempt(id(self), self.connect_s, target, age_checked, is_limited, body_timeout_s)
+        attempt = Attempt(
+            call_id=id(self),
+            target=target_of(instance.service, instance.host, instance.port),
+            endpoint_for_age_check=endpoint if self.checks_age else None,
+            body_timeout_s=self.read_timeout_s or self._total_s,
+            is_limited=limit_s < inf,
+            connect_s=self.connect_s,
         )
+        current_attempt.set(attempt)
 
         if limit_s == inf:
             return self._timeout
-        connect_s = shorter(self._connect_s, limit_s)
+        connect_s = shorter(self._callers_connect_s, limit_s)
         read_s = shorter(self.read_timeout_s, limit_s)
         return Timeout(self._total_s, connect_s, read_s)
 

@@ -23,9 +23,10 @@ class RedirectedPool(urllib3.HTTPConnectionPool):
 
     def _new_conn(self) -> Any:
         # Set attributes instead of overriding a method, because the connection may be vcrpy's stub,
-        # which passes them on. A reference cycle would keep a dropped connection open.
+        # which passes them on.
         connection: Any = super()._new_conn()
         connection.address = self.address
+        # The proxy avoids a reference cycle, which would keep a dropped connection open.
         connection._new_conn = partial(_open_socket, weakref.proxy(connection))
         return connection
 
