@@ -94,7 +94,7 @@ def apply(undo: ExitStack, seed: int) -> None:
     replace(member_runner, "DiskThread", _Disk)
     replace(WatchedDisk, "watch", lambda *_: None)
     # Whether a node has to wait for an import must not depend on the earlier tests.
-    patch.setattr(imports, "_started", {})
+    patch.setattr(imports, "_has_ended", {})
     patch.setattr(imports, "sys", SimpleNamespace(modules=()))
 
     for name in {"fsync", "fdatasync"} & vars(os).keys():
