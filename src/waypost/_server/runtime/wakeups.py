@@ -72,7 +72,7 @@ class Wakeups:
     def share(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run the callbacks that are due soon, because the node is awake anyway.
 
-        ``MemberEngine`` calls this method after it has handled consensus traffic, such as a
+        ``MemberRunner`` calls this method after it has handled consensus traffic, such as a
         heartbeat. The callbacks run in the next iteration of the event loop, so they do not delay
         the engine's output. If none is due, the wakeup serves the scheduler's stall meter instead.
         """
