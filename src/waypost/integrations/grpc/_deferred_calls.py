@@ -79,11 +79,12 @@ class DeferredCall:
         self._scheduled_start = loop.call_soon(self._run_in_new_task)
 
     def __await__(self) -> Generator[Any, None, Any]:
+        # This is a generator, so the state is read at its first step, and not when it is created.
         is_scheduled = self._runner is None and not self._outcome.done()
-        return self._run_in_callers_task() if is_scheduled else self._wait_for_response()
+        if not is_scheduled:
+            return (yield from self._wait_for_response())
 
-    def _run_in_callers_task(self) -> Generator[Any, None, Any]:
-        """Carry out the RPC in the task that awaits this object, and return the response."""
+        # Run the RPC in the caller's task.
         self._scheduled_start.cancel()
         task = asyncio.current_task()
         self._runner = task
