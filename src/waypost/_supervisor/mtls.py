@@ -99,7 +99,7 @@ class ProtectedServer(ProgramServer):
         # The registration, in which the proxy takes the program's place
         self._registration: Registration | None = None
         self._proxy_address: dict[str, Any] = {}
-        """The arguments "host" and "port", once the proxy has listened with the current setup."""
+        """The arguments "host" and "port", at which the proxy last began to listen."""
         self._relayed_checks: Sequence[Check] | None = None
         """The checks that lead through the proxy, or None if the program has no checks."""
         self._probes: dict[bytes, Probe] = {}
@@ -232,7 +232,6 @@ class ProtectedServer(ProgramServer):
         checks = settings.get("checks")
         setup = _Setup(program_address, checks)
         if setup != self._setup:
-            self._proxy_address = {}
             self._relay_checks(checks, service, route)
 
         program = Program(
