@@ -1,7 +1,9 @@
 """Track an agent's default namespace, and discard the state that belongs to an earlier one.
 
-The nodes translate the names, so the cache and the journal contain the short names of the clients.
-These names would refer to other services after a change of the namespace.
+An agent forwards its clients' requests to the registry's nodes. A client can use a short service
+name such as "web", and the node looks that name up in the default namespace. The agent's cache of
+responses and its journal of registrations keep the short names. After a change of the namespace,
+"web" would mean another service, so the old entries must be discarded.
 """
 
 import logging
@@ -14,15 +16,19 @@ log = logging.getLogger("waypost.agent")
 
 
 class AgentNamespace:
-    """The namespace of the clients whose own token has none."""
+    """The default namespace for an agent's clients. It applies unless a client's token has one.
+
+    The operator can configure it. Otherwise it is the namespace of the identity that the agent's
+    own token belongs to, which is unknown until a node reports it.
+    """
 
     def __init__(self, configured: str, token_hash: bytes, cache: Cache, journal: Journal) -> None:
-        """Start with the ``configured`` namespace.
+        """Start with the ``configured`` namespace, which is "" if the operator has set none.
 
-        If that is "", the agent uses the namespace of its own identity, which a node reports later.
         ``token_hash`` is the hash of the agent's token.
         """
-        self.name = self._configured = configured
+        self._configured = configured
+        self.name = configured
         """The namespace, or "" if the agent has none or no node has reported it yet."""
         self._token_hash = token_hash
         self._cache = cache
@@ -30,20 +36,32 @@ class AgentNamespace:
         self._has_warned = False
 
         if configured:
-            # The configured namespace wins, so apply it at once.
-            self.learn(identity_namespace="")
+            self._use_configured()
         elif cache.origin and cache.origin.namespace and cache.origin.token_hash != token_hash:
-            # Another token may have another namespace, and an outage would hide that.
+            # The cache was filled in a namespace that did not come from the current token, so the
+            # namespace may have changed. Do not wait for a node to confirm that: if all nodes are
+            # down, the agent would answer with the old namespace's services in the meantime.
             cache.revoke_all()
 
     def learn(self, identity_namespace: str) -> None:
-        """Apply the namespace that a node has reported for the agent's identity."""
-        self.name = self._configured or identity_namespace
-        self._cache.set_origin(Origin(self.name, None if self._configured else self._token_hash))
+        """Use the namespace that a node reports for the agent, unless one is configured."""
+        if self._configured:
+            self._use_configured()
+        else:
+            self._use(Origin(identity_namespace, self._token_hash))
+
+    def _use_configured(self) -> None:
+        """Use the configured namespace, which does not depend on the agent's token."""
+        self._use(Origin(self._configured, token_hash=None))
+
+    def _use(self, origin: Origin) -> None:
+        """Switch to ``origin.namespace``. The cache and the journal drop what belongs to others."""
+        self.name = origin.namespace
+        self._cache.set_origin(origin)
         self._journal.use_namespace(self.name)
 
     def warn_if_foreign(self, identity_namespace: str) -> None:
-        """Explain once why DNS will refuse names, because a DNS reply cannot."""
+        """Warn once if the namespace is not that of the agent's identity, which breaks DNS."""
         if self.name != identity_namespace and not self._has_warned:
             self._has_warned = True
             log.warning(

@@ -1,25 +1,12 @@
-"""The Consul agent that a request to ``/v1/agent`` talks to.
+"""Emulate the Consul agent that a request to ``/v1/agent`` talks to.
 
-In Consul, an agent runs on each machine, and a service id is unique only within that agent.
-Waypost's agents are optional and forward their requests, so every server emulates the agents of
-all machines. The Consul node that a request to ``/v1/agent`` refers to is the first of these that
-applies:
+In Consul, each machine (a *node*) runs an agent, and a service id is unique only within that node.
+In Waypost, the registry server answers these requests for all machines. For each request, an
+``Agent`` works out which node the client means, and looks up the services and checks on that node.
+The handlers that use it are in ``agent_reads``, ``agent_services`` and ``agent_checks``.
 
-1. The name of the agent that forwarded the request.
-2. The ``X-Waypost-Node`` header or the ``node`` parameter.
-3. The name of this server, if the client is on the same machine.
-4. The client's IP address.
-
-A request can only read and change the services and checks on its own node. The handlers are in
-``agent_reads``, ``agent_services`` and ``agent_checks``.
-
-Clients with different tokens share a node, so two of its services can have the same id. Suppose
-that the teams A and B have both registered the id "web". When a client of A asks for "web", it gets
-A's service, because a client's own services (those that it may change) take precedence.
-
-A Nomad client with the ``nomad`` grant manages the services of all jobs on its machine, so that
-rule cannot choose between two jobs. It gets the service to which Nomad most likely gave that id.
-The ``nomad`` module explains how that service is recognized.
+The permission checks (``is_allowed``, ``is_nomad_of``, ``may_change``) take no client argument.
+They apply to the client of the current request, whose identity is in a context variable.
 """
 
 from collections.abc import Iterable, Mapping
@@ -43,7 +30,15 @@ HEADER = "x-waypost-node"
 
 
 class Agent:
-    """The emulated Consul agent for the node that a request refers to."""
+    """The emulated Consul agent for the node that a request refers to.
+
+    The node's name is the first of these that applies:
+
+    1. The name of the Waypost agent (an optional proxy on a machine) that forwarded the request.
+    2. The ``X-Waypost-Node`` header or the ``node`` parameter.
+    3. The name of this server, if the client is on the same machine.
+    4. The client's IP address.
+    """
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -52,7 +47,7 @@ class Agent:
         self.node = named_node(call) or guessed_node
         self.namespace = call.namespace
         self.is_nomad = is_nomad_of(self.node)
-        """True if the client has the ``nomad`` grant for this node."""
+        """True if the client is Nomad, and may manage the jobs' services on this node."""
         self._servers = call.state.servers()
         self._server_hosts = hosts_of(tuple(self._servers))
         self.is_server = self.node in self._server_hosts
@@ -90,14 +85,21 @@ class Agent:
         return await sorted_cooperatively(records, self._precedence)
 
     def _precedence(self, record: Record) -> tuple[int, ...]:
-        """Return a sort key that puts the service that an id refers to before the others."""
+        """Return a sort key that decides which of several services with the same id comes first.
+
+        If the teams A and B have both registered the id "web" on this node, a client of A gets A's
+        service, because the services that a client may change take precedence.
+        """
         catalog = self._call.reads.catalog
         if not self.is_nomad:
             return precedence(catalog, record)
 
-        signs = originality(self._call.features, catalog, record)
-        missing_signs = [not sign for sign in signs]  # False sorts first.
-        return *missing_signs, *precedence(catalog, record)
+        # Nomad manages the services of all jobs on its machine, so that rule is not enough. Prefer
+        # the service that Nomad itself most likely registered over another team's copy of the id.
+        # ``originality`` returns one boolean for each piece of evidence, the strongest first.
+        evidence = originality(self._call.features, catalog, record)
+        lacks_evidence = [not is_present for is_present in evidence]  # False sorts first.
+        return *lacks_evidence, *precedence(catalog, record)
 
     def find(self, service_id: str) -> Record | None:
         """Return the instance with this Consul service id on the node, or None."""
@@ -119,17 +121,20 @@ class Agent:
     def find_own_check(self, check_id: str) -> CheckState | None:
         """Return the check with this id on the node if the client may change it, or None."""
         catalog = self._call.reads.catalog
-        may_change_this_node = is_allowed(DropNode(self.node))  # The command is only a probe.
-        if not may_change_this_node:
-            return own_check(catalog, self.node, check_id)
 
-        # ``own_check`` finds a node's checks only for a client that may change all nodes. It would
-        # miss them for an agent's token, which may change just its own node.
         def may_change_checks_of(service: str) -> bool:
             is_node_check = not service
             return is_node_check or may_change_service(catalog, service)
 
-        return catalog.check_on(self.node, check_id, may_change_checks_of)
+        if self._may_change_node():
+            # Consider the checks of the node itself as well as those of the client's services.
+            return catalog.check_on(self.node, check_id, may_change_checks_of)
+        return own_check(catalog, self.node, check_id)
+
+    def _may_change_node(self) -> bool:
+        """Return True if the client may change this node, as the node's Waypost agent may."""
+        # Permissions are defined for commands, so ask about one without running it.
+        return is_allowed(DropNode(self.node))
 
     def with_permission_for(self, state: CheckState) -> AbstractContextManager[None]:
         """Return a context in which Nomad may change this check if it belongs to a job's service.
@@ -151,26 +156,25 @@ class Agent:
             return []
         records = catalog.service(service) or {}
 
-        keys = self._candidate_keys(records)
-        here = [records[instance_id] for of_service, instance_id in keys if of_service == service]
+        here = [records[instance_id] for instance_id in self._ids_on_node(service, records)]
         return sorted(here, key=lambda record: (service_id_of(record.instance), record.instance.id))
 
-    def _candidate_keys(self, records: Mapping[str, Record]) -> list[tuple[str, str]]:
-        """Return (service, instance id) pairs from this node that may belong to a service.
+    def _ids_on_node(self, service: str, records: Mapping[str, Record]) -> list[str]:
+        """Return the ids of those instances of a service (``records``) that are on this node.
 
-        ``records`` has the service's instances. The result includes all of them that run here.
         Either the node or the service can have thousands of instances, so visit the smaller set.
         """
         nodes = self._call.reads.catalog.nodes
         # One more than the service's size is enough to tell which set is smaller.
         on_node = list(islice(nodes.each_on(self.node), len(records) + 1))
         if len(on_node) <= len(records):
-            return on_node
+            return [instance_id for of_service, instance_id in on_node if of_service == service]
 
-        keys: list[tuple[str, str]] = []
-        for instance_id in records:
-            keys += nodes.with_id(self.node, instance_id)
-        return keys
+        return [
+            instance_id
+            for instance_id in records
+            if (service, instance_id) in nodes.with_id(self.node, instance_id)
+        ]
 
     def instance_id(self, service: str, service_id: str) -> str:
         """Return the Waypost instance id for a Consul service id on this node.

@@ -77,7 +77,7 @@ class CatalogView:
     def health_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
         """Render an instance for ``health/service``, with its node and its checks."""
         node = self.nodes.render_node_of(record.instance)
-        service = self.services.render_for_catalog(record, weight, always_adds=True)
+        service = self.services.render_for_catalog(record, weight, for_discovery=True)
         return {"Node": node, "Service": service, "Checks": self.checks.render_all(record)}
 
     def catalog_entry(self, record: Record, weight: float | None) -> dict[str, Any]:

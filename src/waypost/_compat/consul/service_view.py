@@ -6,7 +6,7 @@ instance's fields, such as the tag ``version=2`` (see ``_compat.facts``).
 
 Nomad and Terraform compare what they have registered with what the agent and catalog endpoints
 list, and would try to remove every addition. An instance that was registered through the Consul API
-therefore has the additions only in ``health/service``.
+therefore has the additions only in ``/v1/health/service``, which frameworks use for discovery.
 """
 
 from collections.abc import Mapping
@@ -40,7 +40,7 @@ class ServicesView:
         self._namespace = namespace
 
     def render_for_catalog(
-        self, record: Record, weight: float | None = None, *, always_adds: bool = False
+        self, record: Record, weight: float | None = None, *, for_discovery: bool = False
     ) -> dict[str, Any]:
         """Render an instance in the format of the catalog and health endpoints.
 
@@ -48,25 +48,19 @@ class ServicesView:
             record: The instance.
             weight: The weight to show instead of the registered weights, or None. A lookup passes
                 one to make its clients follow a traffic split.
-            always_adds: Whether even an instance from the Consul API gets the additions.
+            for_discovery: True for ``/v1/health/service``, where every instance has the additions.
         """
-        service = self._render_common(record, always_adds=always_adds)
+        service = self._render_common(record, for_discovery=for_discovery)
         if weight is not None:
-            # The metadata records the registered weights, so that they can be restored if a tool
-            # reads this entry and registers it again.
-            meta = service["Meta"]
-            passing = record.instance.weight or service["Weights"]["Passing"]
-            warning = service["Weights"]["Warning"]
-            service["Meta"] = meta | equivalent_weight_meta(meta, int(weight), passing, warning)
-            service["Weights"] = dict.fromkeys(service["Weights"], int(weight))
+            _override_weights(service, record.instance, int(weight))
         return _add_catalog_fields(service, created_at(record), record.revision)
 
     def render_for_agent(self, record: Record) -> dict[str, Any]:
         """Render an instance in the format of the agent endpoints."""
-        service = self._render_common(record, always_adds=False)
+        service = self._render_common(record, for_discovery=False)
         return {**service, "Datacenter": self._nodes.datacenter}
 
-    def _render_common(self, record: Record, *, always_adds: bool) -> dict[str, Any]:
+    def _render_common(self, record: Record, *, for_discovery: bool) -> dict[str, Any]:
         """Render the fields that all endpoints have in common."""
         instance = record.instance
         extras = extras_of(instance)  # Consul's fields for which an ``Instance`` has no place
@@ -94,24 +88,30 @@ class ServicesView:
         if extras.socket_path:
             service["SocketPath"] = extras.socket_path
 
-        addresses = {
+        tagged_addresses = {
             name: {"Address": tagged.address, "Port": tagged.port}
             for name, tagged in extras.tagged.items()
         }
-        if always_adds or not from_consul:
-            meta, tags, urls = to_consul(instance, addresses, is_from_same_api=from_consul)
-            if meta:  # The metadata records every addition, so there are no tags without it.
-                service["Meta"] = service["Meta"] | meta
-                service["Tags"] = instance.tags + tags
-            for name, (url, url_port) in urls.items():
-                addresses[name] = {"Address": url, "Port": url_port}
+        shows_additions = for_discovery or not from_consul
+        if shows_additions:
+            added_meta, new_tags, added_urls = to_consul(
+                instance, tagged_addresses, is_from_same_api=from_consul
+            )
+            # ``added_meta`` has a marker for any added tags. If it is empty, ``new_tags`` is too.
+            if added_meta:
+                service["Meta"] = service["Meta"] | added_meta
+                service["Tags"] = instance.tags + new_tags
+            for name, (url, url_port) in added_urls.items():
+                tagged_addresses[name] = {"Address": url, "Port": url_port}
 
-        # As in Consul, an IP address is also the default for two of the tagged addresses.
-        if family := ip_family(address):
+        # As in Consul, an IP address is also the default for the LAN and WAN tagged addresses.
+        family = ip_family(address)
+        if family:
             default = {"Address": address, "Port": port}
-            addresses = {f"lan_{family}": default, f"wan_{family}": default} | addresses
-        if addresses:
-            service["TaggedAddresses"] = addresses
+            defaults = {f"lan_{family}": default, f"wan_{family}": default}
+            tagged_addresses = defaults | tagged_addresses
+        if tagged_addresses:
+            service["TaggedAddresses"] = tagged_addresses
         return service
 
     def _address_of(self, instance: Instance, extras: Extras) -> str:
@@ -171,7 +171,11 @@ def flatten(node: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:
 
 
 def is_from_consul(record: Record) -> bool:
-    """Return True if an instance looks like a registration through this site's Consul API."""
+    """Return True if an instance looks like a registration through this site's Consul API.
+
+    A record does not say which API created it. However, a Consul registration always has a node
+    and never a Waypost session, and ``record.site`` is set only for another site's instances.
+    """
     return bool(record.instance.node) and not record.session and not record.site
 
 
@@ -183,6 +187,23 @@ def listed_tags(record: Record) -> tuple[str, ...]:
 def created_at(record: Record) -> Revision:
     """Return the best available estimate of the revision at which an instance was registered."""
     return min(record.instance.incarnation, record.revision)
+
+
+def _override_weights(service: dict[str, Any], instance: Instance, shown_weight: int) -> None:
+    """Replace both weights of a rendered service with ``shown_weight``, in place.
+
+    Consul has one weight for a passing service and one for a service in the warning state. The
+    registered values are saved in the metadata, so that they can be restored if a tool reads this
+    entry and registers it again.
+    """
+    registered = service["Weights"]
+    # The rendered weight is rounded, so save the instance's exact weight if it has one.
+    passing = instance.weight or registered["Passing"]
+    meta = service["Meta"]
+    saved_weights = equivalent_weight_meta(meta, shown_weight, passing, registered["Warning"])
+
+    service["Meta"] = meta | saved_weights
+    service["Weights"] = {"Passing": shown_weight, "Warning": shown_weight}
 
 
 def _needs_locality(instance: Instance, extras: Extras, *, from_consul: bool) -> bool:
