@@ -60,10 +60,18 @@ class Http1Server(BatchedConnection):
     ``stream`` is the request in progress, or None between requests. ``deliver`` starts a stream,
     and it ends in one of these ways:
 
-    - ``end_stream``: The response is complete, and another request may follow.
+    - ``end_stream``: The response is complete, and another request may follow. Normally, the side
+      that finishes last calls it: ``_Stream.send`` after the last part of the response, or
+      ``deliver`` after the last part of the request.
     - ``break_off``: The response is incomplete, so the connection closes.
     - ``take_over``: The connection becomes a tunnel, after an upgrade.
     - ``connection_lost``: The connection has ended.
+
+    Each ending sets ``stream`` to None. A receiver can cause an ending from any of its callbacks,
+    so ``stream is self.stream`` tests whether a stream is still in progress afterwards.
+
+    The base class tracks the transport: ``is_reading`` (input is not paused), ``is_full`` (the
+    client reads too slowly) and ``has_eof`` (the client has ended its output).
     """
 
     def __init__(self, open_connections: Connections) -> None:
@@ -72,12 +80,13 @@ class Http1Server(BatchedConnection):
         self.is_finished = False
         """Whether the connection carries no more HTTP messages."""
         self._reader = RequestReader()
+        """The parser. It keeps invalid input's ``error``, and an upgrade's ``unparsed`` input."""
         self._parts = deque[Part[Http1Request]]()
         """The input that waits for the end of the current stream."""
-        self._timer: asyncio.TimerHandle | None = None
-        """The timer for ``_LINGER_S`` or ``_HALF_CLOSED_S_MAX``."""
-        self._received_s = 0.0
-        """The time of the latest input, or of the latest pause or resumption of reading."""
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._half_close_timer: asyncio.TimerHandle | None = None
+        self._quiet_since_s = 0.0
+        """The time since which no input has arrived, and reading has not been paused or resumed."""
         self._incomplete_head_s = 0
         """The seconds for which the head of the next request has been incomplete."""
 
@@ -86,18 +95,22 @@ class Http1Server(BatchedConnection):
         """Give a new stream its receiver."""
 
     def data_received(self, data: bytes) -> None:
+        """Parse the input, and have the base class call ``deliver``.
+
+        ``deliver_in_batch`` always postpones that call until the event loop has handled its other
+        events. ``deliver_soon`` does so only under load, and otherwise calls at once.
+        """
         if self.is_finished:
             return
 
-        self._received_s = monotonic()
+        self._quiet_since_s = monotonic()
         self._parts += self._reader.read(data)
         if self.stream is not None:
-            # The base class calls ``deliver`` at once, or under load later in this loop iteration.
             self.deliver_soon(len(data))
             return
 
-        # A new request always waits until the loop has handled its other events. One of them may
-        # report the end of the idle connection over which the receiver would forward the request.
+        # A new request always waits, because one of the other events may report the end of the idle
+        # connection over which the receiver would forward the request.
         self.deliver_in_batch()
         if len(data) >= BUFFER_BYTES:  # Until the delivery, nothing else would limit the input.
             self.set_reading(False)
@@ -120,9 +133,8 @@ class Http1Server(BatchedConnection):
             self._incomplete_head_s = 0
             self.accept(stream)
 
-        # Pass on the parts of its request. The receiver can end the stream in any callback, which
-        # changes ``self.stream``.
-        while stream is not None and stream is self.stream and not stream.is_received:
+        # Pass on the parts of its request. Stop if the receiver ends the stream.
+        while stream is not None and stream is self.stream and not stream.is_request_received:
             if error and self._is_current_request_invalid():
                 stream.reject(error)
                 break
@@ -130,9 +142,10 @@ class Http1Server(BatchedConnection):
                 break
 
             part = parts.popleft()
-            stream.is_received = part.is_last
+            stream.is_request_received = part.is_last
             stream.receiver.on_part(part)
-            if stream.is_sent and stream.is_received and stream is self.stream:
+            # A response that was complete before its request has left the stream in progress.
+            if stream.is_response_sent and stream.is_request_received and stream is self.stream:
                 self.end_stream(stream)
 
         self.pause_or_resume_reading()
@@ -160,14 +173,14 @@ class Http1Server(BatchedConnection):
         """
         stream = self.stream
         reader = self._reader
-        is_wanted = stream is None or stream.is_received or stream.wants_input
+        is_wanted = stream is None or stream.is_request_received or stream.wants_input
         has_waiting_input = self._parts or reader.unparsed or reader.error
         should_read = is_wanted and not has_waiting_input
         if should_read != self.is_reading and not self.is_finished:
             self.set_reading(should_read)
             # An end of input that arrived during a pause is seen only now. Restarting the time
             # lets ``eof_received`` still treat it as a half-close.
-            self._received_s = monotonic()
+            self._quiet_since_s = monotonic()
 
     def on_writable(self) -> None:
         if self.stream is None:
@@ -181,8 +194,8 @@ class Http1Server(BatchedConnection):
         reader = self._reader
         self._detach(stream)
 
-        can_continue = stream.allows_next_request and stream.is_received and not self.has_eof
-        if not can_continue:
+        is_reusable = stream.allows_next_request and stream.is_request_received
+        if not is_reusable or self.has_eof:
             self._close_after_response(stream)
             return
 
@@ -197,11 +210,12 @@ class Http1Server(BatchedConnection):
         self.is_finished = True
         has_more_input = self._parts or self._reader.error
         client_expects_keep_alive = stream.request.keeps_alive  # It may send another request.
-        may_send_more = not stream.is_received or client_expects_keep_alive or has_more_input
+        is_mid_request = not stream.is_request_received
+        may_send_more = is_mid_request or client_expects_keep_alive or has_more_input
         if may_send_more and not self.has_eof:
             self.write_eof()
             self.set_reading(True)  # ``data_received`` discards the input from now on.
-            self._timer = self.loop.call_later(_LINGER_S, self.close)
+            self._linger_timer = self.loop.call_later(_LINGER_S, self.close)
         else:
             self.close()
 
@@ -233,8 +247,10 @@ class Http1Server(BatchedConnection):
         stream = self.stream
         if stream is None:
             self.close()
-        elif stream.is_received and monotonic() - self._received_s < _HALF_CLOSE_S:
-            self._timer = self.loop.call_later(_HALF_CLOSED_S_MAX, self._end_half_closed_wait)
+        elif stream.is_request_received and monotonic() - self._quiet_since_s < _HALF_CLOSE_S:
+            self._half_close_timer = self.loop.call_later(
+                _HALF_CLOSED_S_MAX, self._end_half_closed_wait
+            )
             stream.receiver.on_half_close()
         else:
             receiver = stream.receiver
@@ -256,8 +272,10 @@ class Http1Server(BatchedConnection):
             receiver = stream.receiver
             self._detach(stream)
             receiver.on_error(CLOSED)
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+        if self._half_close_timer is not None:
+            self._half_close_timer.cancel()
         self._reader.close()
 
     @property
@@ -269,7 +287,7 @@ class Http1Server(BatchedConnection):
         """Reject a request whose head takes longer than ``HEAD_S_MAX`` to arrive.
 
         The listener calls this method of ``Connection`` every second, so that each kind of
-        connection can apply its time limits. This kind has no limit between two requests.
+        connection can apply its time limits. An idle HTTP/1.1 connection has no time limit.
         """
         is_receiving_head = self.stream is None and self.is_reading and self._reader.is_in_request
         if is_receiving_head:
@@ -279,8 +297,12 @@ class Http1Server(BatchedConnection):
                 self.deliver()
 
     def close_if_abandoned(self, paused_s: float) -> None:
-        """Notice a client that has left, if reading has been paused for this long."""
-        is_long_paused = not self.is_reading and monotonic() - self._received_s > paused_s
+        """Abort if the client has left while it waited for a response.
+
+        A paused connection sees no end of input, so ask the socket once the pause exceeds
+        ``paused_s``.
+        """
+        is_long_paused = not self.is_reading and monotonic() - self._quiet_since_s > paused_s
         if is_long_paused and self.awaits_response and self.has_hung_up():
             self.transport.abort()
 
@@ -306,9 +328,9 @@ class _Stream:
         """Whether the connection stays open. The client's wish is overruled by some responses."""
         self.framing: Framing | None = None
         """The framing of the response, or None until the response starts."""
-        self.is_received = False
+        self.is_request_received = False
         """Whether the last part of the request has been delivered."""
-        self.is_sent = False
+        self.is_response_sent = False
         """Whether the last part of the response has been written."""
         self.wants_input = True
         """False while the receiver has paused the request's body with ``set_reading``."""
@@ -340,8 +362,8 @@ class _Stream:
             return
 
         connection.write_last(data)
-        self.is_sent = True
-        if self.is_received:
+        self.is_response_sent = True
+        if self.is_request_received:
             connection.end_stream(self)
         elif not self.allows_next_request:
             connection.write_eof()
@@ -358,7 +380,7 @@ class _Stream:
         else:
             self.framing = "close" if request.is_http_10 else "chunks"
 
-        leaves_request_unread = response.ends_upload and not self.is_received
+        leaves_request_unread = response.ends_upload and not self.is_request_received
         is_stopping = self._connection.open_connections.is_stopping
         if leaves_request_unread or self.framing == "close" or is_stopping:
             self.allows_next_request = False
@@ -380,11 +402,12 @@ class _Stream:
         """Do nothing, because the connection closes by itself after its last response."""
 
     def abort(self) -> None:
+        """End the stream now. If the response is incomplete, the connection closes too."""
         connection = self._connection
         if connection.stream is not self:
             return
 
-        if self.is_sent:
+        if self.is_response_sent:
             connection.end_stream(self)
         else:
             connection.break_off(self)
@@ -396,6 +419,7 @@ class _Stream:
         self.abort()
 
     def refuse(self) -> bool:
+        """Return False, because HTTP/1.1 cannot tell a client that it may repeat its request."""
         return False
 
     def take_over(self) -> TunnelEnd:
