@@ -26,73 +26,40 @@ from waypost._calls.route import Route
 from waypost._calls.tls import as_called, with_scheme
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import Destination, destination_of
+from waypost.integrations._urllib.reporting_response import ReportingResponse
 from waypost.integrations._urllib.responses import begin_response
 
-Open = Callable[[Any, bool], Any]
-"""Sends an attempt's request, with TLS if the second argument is True.
+UrllibOpen = Callable[[Any, bool], Any]
+"""A function ``(request, uses_tls)`` that has urllib send a request, and returns the response.
 
-It must create the connection with ``request.waypost_connect(http_class, host, **options)``.
+Instead of connecting to the URL's host, it gets its connection from ``request.waypost_connect``.
 """
 
 
-def open_by_name(router: CallRouter, request: Any, send: Open) -> Any:
+def open_by_name(router: CallRouter, request: Any, urllib_open: UrllibOpen) -> Any:
     """Send a ``Request`` whose host is known to name a service, and return its response."""
     url = urlsplit(f"//{request.host}")
     headers = dict(request.header_items())
     host = url.hostname or ""
     route = router.find(host, url.port, request.type)
     assert route is not None
-    return _UrllibCall(router, route, request, host, url.port, headers, send).run()
-
-
-def _reporting_read(name: str) -> Any:
-    """Return the read method ``name`` of a response, which also reports to its ``OpenBody``."""
-
-    def read(self: "_Response", *arguments: Any, **options: Any) -> Any:
-        method = getattr(super(_Response, self), name)
-        body = self.open_body
-        if body is None:
-            return method(*arguments, **options)
-
-        self.open_body = None  # These methods call each other, and a wait must count only once.
-        try:
-            part = body.read(method, *arguments, **options)
-        finally:
-            self.open_body = body
-
-        if self.isclosed():
-            body.close()
-        return part
-
-    return read
-
-
-class _Response(HTTPResponse):
-    """A response that tells the balancer how long its body takes, and whether the body breaks."""
-
-    open_body: OpenBody | None = None
-    read = _reporting_read("read")
-    read1 = _reporting_read("read1")
-    readinto = _reporting_read("readinto")
-    readline = _reporting_read("readline")
-
-    def close(self) -> None:
-        if self.open_body is not None:
-            self.open_body.close()
-        super().close()
+    return _UrllibCall(router, route, request, host, url.port, headers, urllib_open).run()
 
 
 class _UrllibCall(SyncCall[Any]):
     """One call to a service. The base class picks the instances, and retries failed attempts.
 
-    For each attempt, ``send`` passes a copy of the request to urllib through the ``Open`` function.
-    urllib gets its connection from the copy's ``waypost_connect``, which is ``_connect``.
+    The base class calls the public methods. Each attempt has three phases with their own timeouts:
 
-    ``_timeout_s`` is the caller's own timeout. The base class adds two limits for each attempt:
-    ``connect_s`` for the connection, and ``limit_s`` for the start of the response.
+    1. Connecting: the shortest of the caller's timeout, ``limit_s`` and ``connect_s``.
+    2. Sending, and waiting for the headers: the shorter of the caller's timeout and ``limit_s``.
+    3. Reading the body: the caller's timeout.
+
+    The base class sets ``limit_s`` and ``connect_s`` for each attempt.
     """
 
     status_field = "status"
+    """The attribute of a response that has its HTTP status code."""
 
     def __init__(
         self,
@@ -102,20 +69,22 @@ class _UrllibCall(SyncCall[Any]):
         host: str,
         port: int | None,
         headers: dict[str, str],
-        send: Open,
+        urllib_open: UrllibOpen,
     ) -> None:
         self._request = request
         self._host = host
         self._port = port
         self._headers = headers
-        self._send = send
+        self._urllib_open = urllib_open
         self.needs_tls = request.type == "https"
 
         # Without a timeout argument, urllib stores a plain ``object()`` as a sentinel.
         is_default = type(request.timeout) is object
-        self._timeout_s = socket.getdefaulttimeout() if is_default else request.timeout
+        self._caller_timeout_s = socket.getdefaulttimeout() if is_default else request.timeout
         can_resend = isinstance(request.data, bytes | None)
-        super().__init__(router, route, request.get_method(), can_resend, self._timeout_s or inf)
+        super().__init__(
+            router, route, request.get_method(), can_resend, self._caller_timeout_s or inf
+        )
 
     def target(self) -> str:
         return str(self._request.selector)
@@ -124,35 +93,40 @@ class _UrllibCall(SyncCall[Any]):
         return self._headers.items()
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
-        """Make one attempt, by sending a copy of the request to an instance."""
+        """Make one attempt on an instance, and return the response once its headers are read."""
         instance = endpoint.record.instance
-        sent = copy.copy(self._request)
+        attempt = copy.copy(self._request)
         destination = destination_of(
             instance, self._host, self._port, self.needs_tls, self.settings.server_name
         )
         destination = secured(destination, instance, self.route.service)
         target = target_of(instance.service, instance.host, instance.port)
 
-        sent.headers = self._headers.copy()
-        sent.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
-        sent.unredirected_hdrs = {TARGET_HEADER.capitalize(): target}
+        attempt.headers = self._headers.copy()
+        attempt.headers.pop("Proxy-authorization", None)  # A redirect keeps this header.
+        attempt.unredirected_hdrs = {TARGET_HEADER.capitalize(): target}
         # A destination is "renamed" if the instance expects another host name than the called one.
-        if destination.is_renamed and sent.headers.get("Host") == sent.host:
-            sent.headers["Host"] = destination.authority
+        if destination.is_renamed and attempt.headers.get("Host") == attempt.host:
+            attempt.headers["Host"] = destination.authority
 
-        sent.timeout = shorter(self._timeout_s, self.limit_s)
-        sent.waypost_connect = partial(self._connect, destination)
-        response = self._send(sent, destination.uses_tls)
+        # urllib calls ``_connect`` with this timeout, and sends the request on that connection.
+        attempt.timeout = shorter(self._caller_timeout_s, self.limit_s)
+        attempt.waypost_connect = partial(self._connect, destination)
+        response = self._urllib_open(attempt, destination.uses_tls)
 
-        # A redirect must use the name and the scheme that the caller has used.
         location = response.headers.get("location")
         if location:
-            if destination.is_renamed:
-                location = as_called(location, destination, sent.full_url)
-            if self.needs_tls:  # Prevent a downgrade.
-                location = with_scheme(location, self._host, "https")
+            location = self._location_for_caller(location, destination, attempt.full_url)
             response.headers.replace_header("location", location)
         return response
+
+    def _location_for_caller(self, location: str, destination: Destination, url: str) -> str:
+        """Rewrite a redirect's location to the host name and scheme that the caller has used."""
+        if destination.is_renamed:
+            location = as_called(location, destination, url)
+        if self.needs_tls:  # Prevent a downgrade.
+            location = with_scheme(location, self._host, "https")
+        return location
 
     def _connect(
         self,
@@ -174,21 +148,32 @@ class _UrllibCall(SyncCall[Any]):
         host = destination.name if destination.uses_tls else host
         if destination.mutual_tls:
             options["context"] = destination.mutual_tls
-        connection = http_class(host, timeout=shorter(timeout, self.connect_s), **options)
+
+        connect_timeout_s = shorter(timeout, self.connect_s)
+        headers_timeout_s = timeout
+        body_timeout_s = self._caller_timeout_s
+
+        connection = http_class(host, timeout=connect_timeout_s, **options)
         connection._create_connection = open_socket  # noqa: SLF001
-        connection.response_class = partial(begin_response, _Response, self._timeout_s)
+        # ``begin_response`` reads the headers, and then sets the socket's timeout for the body.
+        connection.response_class = partial(begin_response, ReportingResponse, body_timeout_s)
 
         try:
             connection.connect()
         except OSError as error:
             connection.close()
-            raise self.no_instance(error) from error
+            raise self._unsent_error(error) from error
 
         if connection.sock is not None:  # A mock may have no socket.
-            connection.sock.settimeout(timeout)
+            connection.sock.settimeout(headers_timeout_s)
         return connection
 
-    def no_instance(self, why: str | OSError) -> Exception:
+    def no_instance(self, why: str) -> Exception:
+        """Return the error that the caller gets if no instance is available."""
+        return self._unsent_error(why)
+
+    def _unsent_error(self, why: str | OSError) -> URLError:
+        """Return the error for a request that was never sent."""
         error = URLError(why)
         # urllib raises the same type if sending fails, and a body can raise another call's error.
         # ``classify`` therefore recognizes an unsent request by this mark.
@@ -196,6 +181,7 @@ class _UrllibCall(SyncCall[Any]):
         return error
 
     def classify(self, error: Exception) -> Outcome:
+        """Return how an attempt failed, which determines whether it may be retried."""
         if getattr(error, "waypost_unsent_by", None) == id(self):
             return "failed_before_sending"
         if isinstance(error, InvalidURL) or not isinstance(error, OSError | HTTPException):
@@ -206,11 +192,14 @@ class _UrllibCall(SyncCall[Any]):
         cause = error.reason if isinstance(error, URLError) else error
         return isinstance(cause, TimeoutError)
 
-    def discard(self, response: Any) -> None:
+    def discard(self, response: HTTPResponse) -> None:
+        """Close a response that the caller will not get."""
         response.close()
 
-    def has_open_body(self, response: Any) -> bool:
-        return isinstance(response, _Response) and not response.isclosed()
+    def has_open_body(self, response: HTTPResponse) -> bool:
+        """Return True if the caller has yet to read the body from the instance."""
+        return isinstance(response, ReportingResponse) and not response.isclosed()
 
-    def follow(self, response: Any, body: OpenBody) -> None:
+    def follow(self, response: ReportingResponse, body: OpenBody) -> None:
+        """Make the response report its reads to ``body``, which tells the balancer how it ends."""
         response.open_body = body
