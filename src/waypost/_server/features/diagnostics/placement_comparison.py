@@ -10,7 +10,7 @@ has lost contact with it, and is otherwise *heard*.
 
 from collections import Counter
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -54,14 +54,26 @@ _SUMMARIES: Final[dict[ReplicaState, PlacementState]] = {
 """The state of a placement whose worst replica has each state, the worst first."""
 
 
+class _Difference(NamedTuple):
+    """How the replicas of a program on one machine differ from the record."""
+
+    missing: int
+    unrecorded: int
+    is_being_replaced: bool
+    """Whether a deploy is in progress and replicas of another version still run."""
+
+
 class Comparison:
-    """Compares one application's record with the catalog."""
+    """Compares one application's record with the catalog, which lists the replicas that run.
+
+    ``losses`` holds the recent crashes of service instances. It is only used to find crash loops.
+    """
 
     def __init__(
         self, catalog: Catalog, losses: Losses, stored: StoredApplication, now_ms: int
     ) -> None:
         self._catalog = catalog
-        self._losses = losses
+        self._service_crashes = losses
         self._record = stored.record
         self._written_ms = stored.written_ms
         self._now_ms = now_ms
@@ -90,33 +102,44 @@ class Comparison:
 
     def _placements_of(self, name: str, program: RecordedProgram) -> Steps[list[PlacementHealth]]:
         """Judge a program on each machine where it should run or has a replica."""
-        if not program.machines and not self._is_deploying:
-            # A move to another machine was interrupted after it had stopped the program. Expect
-            # the program on its former machines (``retired``) that still have its data (``data``).
-            with_data = program.retired.keys() & program.data
-            program = replace(program, machines={key: program.retired[key] for key in with_data})
+        is_move_interrupted = not program.machines and not self._is_deploying
+        if is_move_interrupted:
+            program = _on_former_machines(program)
 
-        by_machine = {machine: list[Replica]() for machine in program.machines}
-        for replica in replicas_of(self._catalog, program):
-            by_machine.setdefault(replica.machine, []).append(replica)
-            yield
-
-        latest_runs = dict[str, Run]()  # A job's latest ended run on each machine.
-        if program.kind == "job":
-            _, ended = split_runs(self._catalog, program.service)
-            latest_runs = {short_name(run.host): run for run in ended}
+        by_machine = yield from self._replicas_by_machine(program)
+        latest_runs = self._latest_job_runs(program)
 
         placements = list[PlacementHealth]()
         for machine, replicas in by_machine.items():
             latest_run = latest_runs.get(machine)
-            version = program.machines.get(machine, _NOWHERE).version
-            if latest_run and latest_run.version != version and not program.is_scheduled:
-                # A one-time job is judged only by a run of the version that was deployed here.
-                latest_run = None
-
             placements.append(self._judge(name, program, machine, replicas, latest_run))
             yield
         return placements
+
+    def _replicas_by_machine(self, program: RecordedProgram) -> Steps[dict[str, list[Replica]]]:
+        """Group a program's replicas. A recorded machine without any gets an empty list."""
+        by_machine = {machine: list[Replica]() for machine in program.machines}
+        for replica in replicas_of(self._catalog, program):
+            by_machine.setdefault(replica.machine, []).append(replica)
+            yield
+        return by_machine
+
+    def _latest_job_runs(self, program: RecordedProgram) -> dict[str, Run]:
+        """Return a job's latest ended run on each machine, or nothing for other programs."""
+        if program.kind != "job":
+            return {}
+
+        _, ended = split_runs(self._catalog, program.service)
+        latest_runs = {short_name(run.host): run for run in ended}
+        if program.is_scheduled:
+            return latest_runs
+
+        # A one-time job is judged only by a run of the version that was deployed on the machine.
+        return {
+            machine: run
+            for machine, run in latest_runs.items()
+            if run.version == program.machines.get(machine, _NOWHERE).version
+        }
 
     def _judge(
         self,
@@ -128,22 +151,17 @@ class Comparison:
     ) -> PlacementHealth:
         """Compare a program's replicas on one machine with its recorded placement there."""
         placement = program.machines.get(machine, _NOWHERE)
-        heard = [replica for replica in replicas if not replica.is_silent]
-        other_versions = [replica for replica in heard if replica.version != placement.version]
-
         wanted = 0 if program.kind == "job" else placement.replicas
-        # During a deploy, the replicas of the other versions still count.
-        present = len(heard) if self._is_deploying else len(heard) - len(other_versions)
-        missing = max(0, wanted - present)
-        unrecorded = sum(not self._is_expected(program, replica) for replica in other_versions)
+        difference = self._compare(program, replicas, placement.version, wanted)
         groups = _groups_of(program, replicas)
 
+        # A difference from the record takes precedence over the health of the replicas.
         state: PlacementState
-        if missing:
+        if difference.missing:
             state = "missing"
-        elif unrecorded:
+        elif difference.unrecorded:
             state = "unrecorded"
-        elif other_versions and self._is_deploying:
+        elif difference.is_being_replaced:
             state = "deploying"
         elif replicas and self._keeps_crashing(program, machine):
             state = "unhealthy"
@@ -159,30 +177,50 @@ class Comparison:
             state=state,
             version=placement.version,
             wanted=wanted,
-            missing=missing,
-            unrecorded=unrecorded,
+            missing=difference.missing,
+            unrecorded=difference.unrecorded,
             replicas=groups,
             age_ms=self._age_of(replicas, latest_run),
             folder=placement.folder,
             build=placement.build,
         )
 
+    def _compare(
+        self, program: RecordedProgram, replicas: list[Replica], version: str, wanted: int
+    ) -> _Difference:
+        """Compare the heard replicas on one machine with the recorded version and number."""
+        heard = [replica for replica in replicas if not replica.is_silent]
+        other_versions = [replica for replica in heard if replica.version != version]
+
+        if self._is_deploying:
+            # Old and new versions run side by side, so a replica of any version counts.
+            missing = max(0, wanted - len(heard))
+            return _Difference(missing, unrecorded=0, is_being_replaced=bool(other_versions))
+
+        up_to_date = len(heard) - len(other_versions)
+        missing = max(0, wanted - up_to_date)
+        strays = [replica for replica in other_versions if not self._may_finish(program, replica)]
+        return _Difference(missing, unrecorded=len(strays), is_being_replaced=False)
+
+    def _may_finish(self, program: RecordedProgram, replica: Replica) -> bool:
+        """Return True if a replica of another version is only finishing its work."""
+        if replica.health == "draining":
+            return True
+        if program.kind != "job":
+            return False
+
+        # A deploy does not stop a running job, so a run from an earlier deploy may still be there.
+        started_before_deploy_ended = replica.since_ms <= self._written_ms
+        version_was_deployed = replica.version in program.history
+        return started_before_deploy_ended or version_was_deployed
+
     def _keeps_crashing(self, program: RecordedProgram, machine: str) -> bool:
         if program.kind == "service":
-            losses = self._losses.loops(program.service)
-            return any(machine_of_instance(loss.id, loss.version) == machine for loss in losses)
+            crashes = self._service_crashes.loops(program.service)
+            return any(machine_of_instance(crash.id, crash.version) == machine for crash in crashes)
 
         runs = worker_loops(self._catalog, program.service, self._now_ms)
         return any(short_name(run.host) == machine for run in runs)
-
-    def _is_expected(self, program: RecordedProgram, replica: Replica) -> bool:
-        """Return True if a replica may run although the record does not have it."""
-        if self._is_deploying or replica.health == "draining":
-            return True
-
-        # A deploy lets a running job finish.
-        is_earlier = replica.since_ms <= self._written_ms or replica.version in program.history
-        return program.kind == "job" and is_earlier
 
     def _age_of(self, replicas: list[Replica], latest_run: Run | None) -> int | None:
         """Return the age of the newest replica, or else of the latest run, or else None."""
@@ -194,6 +232,16 @@ class Comparison:
             return None
         # The catalog may have changed since the comparison began.
         return max(0, self._now_ms - since_ms)
+
+
+def _on_former_machines(program: RecordedProgram) -> RecordedProgram:
+    """Return a copy of a program that is placed on the former machines that still have its data.
+
+    A move to another machine first stops the program. If the move is then interrupted, the record
+    has no machine for the program. With this copy, it is reported as missing where its data is.
+    """
+    with_data = program.retired.keys() & program.data
+    return replace(program, machines={machine: program.retired[machine] for machine in with_data})
 
 
 def _groups_of(program: RecordedProgram, replicas: list[Replica]) -> list[ReplicaGroup]:
@@ -228,4 +276,6 @@ def _idle_state_of(program: RecordedProgram, latest_run: Run | None) -> Placemen
         return "scheduled" if program.is_scheduled else "done"
     if latest_run.failure:
         return "failed"
-    return "lost" if latest_run.exit_code is None else "succeeded"
+    if latest_run.exit_code is None:  # The run never reported how it ended.
+        return "lost"
+    return "succeeded"
