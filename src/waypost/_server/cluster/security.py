@@ -4,27 +4,30 @@ A secret changes in two steps so that no node is locked out. First every node st
 and then one log entry activates it. An *open* cluster, which has no secret, gets its first secret
 in the same way. The log contains only the *fingerprint* of a secret, never the secret itself.
 
-On each node, ``NodeKeys`` stores the secrets, which pass through these states:
+Each node stores its secrets in its ``NodeKeys``:
 
-    staged      The node has the secret, but the log has not activated it yet.
-    present     The nodes authenticate with the secret.
-    previous    A rotation has replaced the secret, but clients may still use its fingerprint.
-    retired     The secret must never be used again.
+    present     The secret with which the nodes authenticate.
+    staged      New secrets that the log has not activated yet (see ``SecretStaging``).
+    given       The secret from ``--secret-file``, which is staged at startup if it is new.
+    previous    The secret that a rotation has replaced. Clients may still use its fingerprint.
 
-``catalog.trust`` is the log's side of this. It has the fingerprint of the latest activated secret,
-and that of the previous secret until the rotation is finished.
+The log's decisions are in ``catalog.trust``, and each node updates its ``NodeKeys`` to match:
+
+    fingerprint   The latest activated secret. It becomes the node's present secret.
+    previous      The replaced secret. It is cleared when the rotation is finished.
+    is_reopened   Whether an admin lets nodes connect without the secret again. The node stores
+                  this as ``NodeKeys.is_optional``.
 """
 
 import contextlib
 from typing import Final
 
-import msgspec
-
 from waypost._protocol.access.certificates import key_hash, requested_key
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.native.commands import AdmitNode, RotateSecret, Secure
-from waypost._server.cluster.peer_calls import STAGE, PeerCalls
+from waypost._server.cluster.peer_calls import PeerCalls
+from waypost._server.cluster.secret_staging import SecretStaging
 from waypost._server.cluster.trusted_nodes import TrustedNodes, commit_all
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
@@ -32,16 +35,15 @@ from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipa
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.wakeups import wakeups
-from waypost._server.transport.peer_frames import Admitted, Invited, encode
+from waypost._server.transport.peer_frames import Admitted, Invited
 from waypost._server.transport.peers import Peers
-from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
+from waypost.errors import Invalid, Rejected, WaypostError, none_of
 
 _UPDATE_EVERY_S: Final = 0.25
 """How often ``keep_up_to_date`` looks for changes.
 
 The interval is short so that a removed node loses access quickly.
 """
-_decode_texts = msgspec.msgpack.Decoder(list[str]).decode
 
 
 class ClusterSecurity:
@@ -52,11 +54,10 @@ class ClusterSecurity:
         self._secrets = node.keys
         self._engine = engine
         self._peers = peers
-        self._calls = calls
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
         """The principal of the writes that this node makes without a client's request."""
         self.trusted_nodes = TrustedNodes(node, engine, peers, self._itself)
-        calls.serve(STAGE, self._handle_stage)
+        self._staging = SecretStaging(node, engine, peers, calls)
 
         # This callback switches the secret, so it must run before the API callbacks that read it.
         node.on_new_access.insert(0, self._apply_security_state)
@@ -76,29 +77,31 @@ class ClusterSecurity:
     async def secure(self, *, may_send: bool) -> list[str]:
         """Require all nodes to authenticate with the cluster secret.
 
-        Return the names of the nodes to which the secret had to be sent in plaintext.
-        ``may_send`` allows that, but only for a secret that this call has generated.
+        Return the names of the nodes to which the secret had to be sent. ``may_send`` allows
+        sending a newly generated secret, which the peers can get in no other way. An existing
+        secret is never sent, because the connections of an open cluster are not encrypted.
         """
         # Prefer the secret that is in use, and then the one from --secret-file.
-        known = self._secrets.present or self._secrets.given
-        if known is None:
+        existing_secret = self._secrets.present or self._secrets.given
+        if existing_secret is None:
             self._require_disks()
-        secret = known or ClusterSecret(generate_cluster_secret())
+        secret = existing_secret or ClusterSecret(generate_cluster_secret())
 
-        lacking = dict[int, str]()
+        peers_without_secret = dict[int, str]()
         for nid, name in (self._other_members() | self._learners()).items():
-            if not await self._peer_has_secret(nid, name, secret):
-                lacking[nid] = name
-        may_send_plaintext = may_send and not known
-        if lacking and not may_send_plaintext:
+            if not await self._staging.peer_has_secret(nid, name, secret):
+                peers_without_secret[nid] = name
+
+        if peers_without_secret and (existing_secret or not may_send):
+            names = ", ".join(peers_without_secret.values())
             raise Rejected(
-                f"The cluster secret is missing on {', '.join(lacking.values())}. Restart the "
-                "nodes one at a time with --secret-file, then try again."
+                f"The cluster secret is missing on {names}. Restart the nodes one at a time "
+                "with --secret-file, then try again."
             )
 
-        await self._stage(secret, lacking)
+        await self._staging.stage(secret, peers_without_secret)
         await self._commit_secret(Secure(secret.fingerprint))
-        return list(lacking.values())
+        return list(peers_without_secret.values())
 
     async def rotate(
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
@@ -106,7 +109,8 @@ class ClusterSecurity:
         """Replace the cluster secret, and return the names of the peers that received it.
 
         ``text`` is the new secret, or empty to generate one. The recipients are the members that
-        are not named in ``without``, and the learners that are named in ``learners``.
+        are not named in ``without``, and the learners that are named in ``learners``. A learner
+        is a node that copies the log, but does not vote.
         """
         self._require_disks()
         secret = ClusterSecret(text or generate_cluster_secret())
@@ -124,11 +128,11 @@ class ClusterSecurity:
                 "--finish' first."
             )
 
-        epoch = self._engine.member_status.epoch
+        epoch = self._engine.member_status.epoch  # Each change of membership begins a new epoch.
         recipients = self._recipients(without, learners)
         # A rotation revokes the nodes that it leaves out, so the log must know every node's key.
         await self.trusted_nodes.record_nodes()
-        await self._stage(secret, recipients)
+        await self._staging.stage(secret, recipients)
 
         if self._engine.member_status.epoch.number != epoch.number:
             raise Rejected(
@@ -151,8 +155,13 @@ class ClusterSecurity:
 
     def _require_disks(self) -> None:
         """Raise ``Rejected`` if a member would forget a new secret when it restarts."""
-        stored = self._engine.member_status.epoch.members
-        names = sorted(peer.name for nid, peer in self._engine.members.items() if nid not in stored)
+        # The epoch lists only the members that have a disk. If the log is in etcd, the engine
+        # also counts the running diskless nodes as members.
+        members_with_disk = self._engine.member_status.epoch.members
+        all_members = self._engine.members
+        names = sorted(
+            peer.name for nid, peer in all_members.items() if nid not in members_with_disk
+        )
         if names:
             raise Rejected(
                 f"A new secret cannot be stored on the diskless nodes ({', '.join(names)}). Stop "
@@ -188,10 +197,14 @@ class ClusterSecurity:
 
     async def _commit_secret(self, command: Secure | RotateSecret) -> None:
         """Activate a staged secret through the log, and store it on this node's disk."""
+        # The write is made on behalf of the client that sent the current request, if any.
         principal = PRINCIPAL.get() or self._itself
+
+        # An operator is a client whose token is signed with the cluster secret, so this change
+        # invalidates its token. ``OperatorPrincipal.refresh`` skips the token check while
+        # ``changes_of_secret`` is above 0, so that the operator still receives the response. Other
+        # clients need no exemption, and counting on ``_itself``, which has no token, has no effect.
         operator = principal if isinstance(principal, OperatorPrincipal) else self._itself
-        # The new secret invalidates the operator's token. While this count is above 0, the token is
-        # not rechecked, so the operator still receives the response.
         operator.changes_of_secret += 1
 
         try:
@@ -213,48 +226,6 @@ class ClusterSecurity:
     def _learners(self) -> dict[int, str]:
         members = self._engine.members
         return {hello.nid: hello.name for hello in self._peers.present if hello.nid not in members}
-
-    async def _stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
-        """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
-        await self._secrets.stage(secret)
-        for nid, name in nodes.items():
-            await self._call_stage(nid, name, [secret.fingerprint, secret.text])
-
-    async def _peer_has_secret(self, nid: int, name: str, secret: ClusterSecret) -> bool:
-        """Ask a peer whether it uses or has staged a secret. Only the fingerprint is sent."""
-        no_text = ""
-        return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
-
-    async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
-        """Call ``_handle_stage`` on a peer, and raise ``Rejected`` if the peer is unavailable."""
-        try:
-            return await self._calls.call(nid, STAGE, encode(request))
-        except Unavailable as error:
-            raise Rejected(
-                f"Node {name} cannot receive the secret. {error.message} Every member must be up "
-                "and run this version. Remove a lost member, or exclude it from the rotation "
-                "with --without."
-            ) from None
-
-    async def _handle_stage(self, src: int, body: bytes) -> bytes:
-        """Stage the secret that a peer sends, if any, and report whether this node has it."""
-        fingerprint, text = _decode_texts(body)
-        # Catch up with the log before staging the secret. Applying an earlier secret change
-        # discards all staged secrets, so the new secret would otherwise be lost.
-        await self._node.barrier()
-
-        if text:
-            # Accept a new secret only from an authenticated member. Any peer that can stage a
-            # secret on this node could also make the node start using that secret (see
-            # ``Peers.accept``). In an open cluster, a peer without a secret counts as verified.
-            is_member = src in self._engine.member_status.epoch.members
-            if not is_member or not self._peers.is_verified(src):
-                raise Rejected("Only a member that has the current secret may propose a new one.")
-            await self._secrets.stage(ClusterSecret(text))
-
-        present_and_staged = self._secrets.trusted
-        has_secret = any(secret.fingerprint == fingerprint for secret in present_and_staged)
-        return b"yes" if has_secret else b""
 
     # Giving the secret to an invited node
 
@@ -287,6 +258,7 @@ class ClusterSecurity:
 
         present = self._secrets.present
         previous = self._secrets.previous
+        # ``trust.admitted`` has the keys of the nodes that have redeemed an invite.
         if present is None or key not in node.catalog.trust.admitted:
             raise Rejected(
                 "The cluster secret changed while the invite was being redeemed. Request a "
