@@ -8,9 +8,18 @@ systemd *units*, and writes the record.
 The registry only stores the record, and starts nothing. A deployed program regularly asks the
 nodes whether a later deploy has replaced it, and stops if so (see ``supersession_of``).
 
+Several fields hold the number of a deploy. Each names the latest deploy that has done something:
+
+    ApplicationRecord.deploy      begun
+    ApplicationRecord.completed   succeeded
+    RecordedProgram.deploy        changed the program's version or its machines
+    Placement.deploy              confirmed the program's version on one machine
+    Confirmation.deploy           the same, according to the machine's own file
+
 The structs are encoded by field name, because machines store them as JSON and a program can run an
-older build than the nodes. A record holds no secret. A program is listed under its identity's name,
-without the application's namespace. A machine is listed under its short host name.
+older build than the nodes. A record holds no secret. It refers to a machine by its short host name
+(see ``short_name``), and to a program by a name such as ``api``, which is the same whichever
+``--namespace`` the application is deployed to.
 """
 
 import re
@@ -65,10 +74,11 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     history: tuple[str, ...] = ()
     """The latest versions of the program that were accepted."""
     relocations: int = 0
-    """How often the program had to start again because the files in its folder had changed.
+    """How often a deploy has restarted the program because the files in its folder had changed.
 
-    Despite its name, this does not count moves to other machines. If the program sets its own
-    version, the hash includes this number, so that it still changes.
+    To *relocate* a program is to start it again from the current release folder, on the same
+    machines. That needs a new version name. If the program sets its own version, this count goes
+    into the hash that ends the name. Other programs use ``RecordedRelease.revision`` there.
     """
     volumes: dict[str, tuple[str, ...]] = {}
     """The paths of the program's volumes, by machine."""
@@ -81,7 +91,7 @@ class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
     is_accepted: bool = False
     """Whether a deploy of the folder has succeeded."""
     revision: int = 0
-    """The number of times that a deploy has found the folder's files changed, and has gone on."""
+    """The edition of the folder's contents. It grows when a deploy finds the files changed."""
 
 
 class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,9 +101,9 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     deploy: int = 0
     """The number of the latest deploy that has begun. The numbers increase, with gaps."""
     serial: int = 0
-    """The number of times that this deploy has written the record."""
+    """How often that deploy has written the record, which lets the registry order its writes."""
     is_deploying: bool = False
-    """Whether this deploy was still running. An interrupted deploy leaves it set."""
+    """Whether that deploy was still running. An interrupted deploy leaves it set."""
     stop_ms: int = 0
     """The longest time that a program may take to stop.
 
@@ -111,7 +121,8 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     successes: dict[str, dict[str, tuple[str, ...]]] = {}
     """The machines on which each one-time job has succeeded, as ``successes[job][key]``.
 
-    A job runs once for each key. The key names its version if it sets one, and else the folder.
+    A job runs once for each key. The key is a text such as "version 3" if the job sets a version,
+    and otherwise the release folder. Example: ``{"migrate": {"version 3": ("m1",)}}``.
     """
     rejections: dict[str, tuple[str, ...]] = {}
     """The latest versions of each service whose rejection a deploy has seen."""
@@ -154,10 +165,11 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
 Supersession = Literal["replaced", "moved", "left out"]
 """The reason why a program must stop on its machine.
 
-- ``replaced``: a later deploy has given the machine another version of the program.
-- ``left out``: a later deploy has succeeded, and the record no longer has the program there.
-- ``moved``: no later deploy has succeeded yet, but one has already given the program a new version
-  or other machines, and the record no longer has it on this machine.
+- ``replaced``: the record has another version of the program on this machine.
+- ``left out``: the record no longer has the program on this machine, and a later deploy has
+  succeeded.
+- ``moved``: like ``left out``, but the later deploy is still running or has failed. It got far
+  enough to change the program's version or its machines.
 """
 
 
@@ -172,12 +184,18 @@ def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersessio
 
     if program is not None and own.machine in program.machines:
         placement = program.machines[own.machine]
-        is_replaced = placement.version != own.version and placement.deploy > own.deploy
-        return "replaced" if is_replaced else None
+        has_other_version = placement.version != own.version
+        if has_other_version and placement.deploy > own.deploy:
+            return "replaced"
+        return None
 
-    if record.completed > own.deploy:
+    # The record does not have the program on this machine.
+    later_deploy_succeeded = record.completed > own.deploy
+    if later_deploy_succeeded:
         return "left out"
-    if program is not None and program.deploy > own.deploy:
+
+    later_deploy_changed_program = program is not None and program.deploy > own.deploy
+    if later_deploy_changed_program:
         return "moved"
     return None
 
