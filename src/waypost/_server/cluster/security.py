@@ -258,7 +258,7 @@ class ClusterSecurity:
 
         present = self._secrets.present
         previous = self._secrets.previous
-        # ``trust.admitted`` has the keys of the nodes that have redeemed an invite.
+        # ``trust.admitted`` has the keys of the nodes that may connect. A rotation can revoke one.
         if present is None or key not in node.catalog.trust.admitted:
             raise Rejected(
                 "The cluster secret changed while the invite was being redeemed. Request a "
