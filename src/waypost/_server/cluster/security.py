@@ -77,9 +77,9 @@ class ClusterSecurity:
     async def secure(self, *, may_send: bool) -> list[str]:
         """Require all nodes to authenticate with the cluster secret.
 
-        Return the names of the nodes to which the secret had to be sent. ``may_send`` allows
-        sending a newly generated secret, which the peers can get in no other way. An existing
-        secret is never sent, because the connections of an open cluster are not encrypted.
+        Return the names of the nodes to which the secret had to be sent in plaintext. ``may_send``
+        allows that, but only for a secret that this call generates. An existing secret is never
+        sent, because operators distribute one with ``--secret-file`` to keep it off the network.
         """
         # Prefer the secret that is in use, and then the one from --secret-file.
         existing_secret = self._secrets.present or self._secrets.given
