@@ -37,6 +37,7 @@ class Provider:
     def __init__(self) -> None:
         self.meter, self.now_ns, self.disconnected = LoadMeter(), 0, False
         self.tally = self.meter.tally = Tally()
+        self.step_ns = SECOND_NS
 
     def rows(self) -> list[InstanceCounts]:
         assert not self.meter.running
@@ -55,7 +56,7 @@ class Provider:
 
         async def app(_: Any, receive: Any, send: Any) -> None:
             for step in steps:
-                self.now_ns += SECOND_NS
+                self.now_ns += self.step_ns
                 if isinstance(step, type):
                     raise step
                 if step == "leaves unnoticed":
@@ -70,7 +71,7 @@ class Provider:
         def app(_: Any, start_response: Any) -> Iterator[bytes]:
             start_response("200 OK", [])
             for step in steps:
-                self.now_ns += SECOND_NS
+                self.now_ns += self.step_ns
                 if isinstance(step, type):
                     raise step
                 if step == "leaves unnoticed":
@@ -217,6 +218,7 @@ async def test_parts_of_pages_are_reported_separately(provider: Provider) -> Non
 
 
 async def test_latencies_do_not_pile_up_between_reports(provider: Provider) -> None:
+    provider.step_ns = 1_000_000  # Only fast requests are counted in batches.
     for _ in range(BATCH_SIZE + 1):
         await provider.run_asgi([START, BODY])
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 class AttemptCounter:
     """A replacement for the traffic reporter, which a client without a registry lacks."""
 
-    pause_count = -1  # No call is a first call.
+    pause_count = None  # The service starts with this value, so no call is a first call.
 
     def __init__(self, service: Any) -> None:
         self.tally = Tally()

@@ -346,7 +346,7 @@ async def test_flood_is_sampled_and_marked_as_partial(
     monkeypatch.setattr(report_streams, "thread_time", itertools.count(step=0.000_2).__next__)
     monkeypatch.setattr(report_streams, "_OFTEN_S", 0)
     budget = ReportBudget(lambda: 0)
-    monkeypatch.setattr(ReportBudget, "take", lambda _, *each, take=budget.take: take(*each))
+    monkeypatch.setattr(ReportBudget, "take", staticmethod(budget.take))
 
     report = await node.log(*[entry(ATTEMPT)] * 1_000)
 

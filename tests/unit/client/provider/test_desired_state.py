@@ -156,7 +156,7 @@ def test_write_refused_as_too_old_is_sent_as_a_new_write() -> None:
 
     assert (
         registrations.completed(due, Refused("too-old", "the outcome is no longer known"), 9)
-        is False
+        is NextStep.NOTHING
     )
 
     assert wanted.state == "registered"

@@ -165,6 +165,7 @@ async def test_names_of_one_tenant_do_not_displace_the_last_known_address_of_ano
 ) -> None:
     monkeypatch.setattr(host_names, "NAMES_MAX", 8)
     monkeypatch.setattr("waypost._server.transport.lookup_shares.RETAINED_MAX", 4)
+    monkeypatch.setattr("waypost._server.transport.lookup_shares._RETAINED_AFTER_TRIM", 2)
     resolver = Dialer()._names
     ACCOUNT.set("web")
     await resolver.resolve("web")
