@@ -37,7 +37,6 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Command, Deregister, Register, SetHealth
 from waypost._server.catalog.leases import has_silent_session
 from waypost._server.catalog.rows import pack
-from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import require
@@ -162,18 +161,17 @@ class Registrations:
             await self.register(name, hosts[0], session, sender="")
         service = self._finder.service_of(name) or name.plain
 
-        catalog = self._node.catalog
         commands: list[Command] = []
         async for host in cooperatively(hosts):
             commands += _register_commands(
                 name, host, service, self._finder.find(name, host), session
             )
 
-        previous = _instances_in_session(catalog, session)
+        previous = self._instances_in_session(session)
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may still belong to
             # this client's earlier connection, whose session has gone silent.
-            previous += await _silent_instances_at(catalog, service, sender)
+            previous += await self._silent_instances_at(service, sender)
         for instance in previous:
             if instance.id not in new_ids and name_of(instance) == name:
                 commands.append(Deregister(instance.service, instance.id))
@@ -214,6 +212,21 @@ class Registrations:
         detach = Register(record.instance, "", record.health, record.why, record.cause)
         remove = Deregister(*key_of(record), record.instance.incarnation)
         await self._registry.write([detach, remove])
+
+    def _instances_in_session(self, session_id: SessionId) -> list[Instance]:
+        catalog = self._node.catalog
+        session = catalog.sessions.find(session_id)
+        if session is None:
+            return []
+        return [record.instance for record in catalog.held(session)]
+
+    async def _silent_instances_at(self, service: ServiceName, address: str) -> list[Instance]:
+        """Return a service's instances at an address whose sessions have gone silent."""
+        return [
+            record.instance
+            async for record in cooperatively(self._node.catalog.records(service))
+            if has_silent_session(record) and record.instance.host == address
+        ]
 
     async def _update_connected(self, name: NacosName, before: Record, host: Host) -> None:
         """Update a provider's weight, metadata and enabled flag, keeping its session."""
@@ -314,24 +327,6 @@ def _register_commands(
 def _is_enabled_again(before: Record | None, host: Host) -> bool:
     """Return True if a client enables a host that was disabled, which requires ``SetHealth``."""
     return before is not None and before.cause == "nacos_disabled" and host.enabled
-
-
-def _instances_in_session(catalog: Catalog, session_id: SessionId) -> list[Instance]:
-    session = catalog.sessions.find(session_id)
-    if session is None:
-        return []
-    return [record.instance for record in catalog.held(session)]
-
-
-async def _silent_instances_at(
-    catalog: Catalog, service: ServiceName, address: str
-) -> list[Instance]:
-    """Return a service's instances at an address whose sessions have gone silent."""
-    return [
-        record.instance
-        async for record in cooperatively(catalog.records(service))
-        if has_silent_session(record) and record.instance.host == address
-    ]
 
 
 def _within_lease_limits(timeout_ms: int) -> int:
