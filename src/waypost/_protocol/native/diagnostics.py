@@ -70,7 +70,7 @@ class PastSplit(msgspec.Struct, frozen=True):
     split: Split
     """The split after the change. It has no shares if it was removed.
 
-    Its rollout never has the plan's URLs. The names of the rollout's *witnesses*, whose traffic
+    Its rollout never has the plan's URLs. The names of the rollout's witnesses, whose traffic
     reports judge it, are included only for the clients that may see ``by``.
     """
     event: SplitEvent
@@ -369,7 +369,7 @@ class Overview(msgspec.Struct, frozen=True):
     """A summary of the current health of the registry and its services.
 
     The request can filter the services, for example by name or namespace. Those that pass are the
-    *matching* services. The request's offset and limit select the ones that are *listed*.
+    matching services. The request's offset and limit select the ones that are listed.
     """
 
     status: NodeStatus

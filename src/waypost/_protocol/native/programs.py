@@ -36,17 +36,15 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     name: str
     kind: Literal["worker", "job"]
     state: ProgramState
-    """The state of the worker or the job. A worker is:
+    """The state of the worker or the job.
 
-    - ``running`` if it has at least its minimum of replicas.
-    - ``degraded`` if it has fewer, or if one of several replicas keeps crashing.
-    - ``down`` if it has no replica, or only one that keeps crashing.
-    - ``absent`` if it has no replica but that is no problem, as during a restart.
+    A worker is ``running`` if it has at least its minimum of replicas. It is ``degraded`` if it has
+    fewer, or if one of several replicas keeps crashing. It is ``down`` if it has no replica, or
+    only one that keeps crashing. It is ``absent`` if it has no replica but that is no problem, as
+    during a restart.
 
-    A job is:
-
-    - ``succeeded`` or ``failed`` according to its latest run that has ended, or else ``never ran``.
-    - ``overdue`` while a run is still going although the next one is due.
+    A job has ``succeeded`` or ``failed`` according to its latest run that has ended, or it ``never
+    ran``. It is ``overdue`` while a run is still going although the next one is due.
     """
     why: str
     """Sentences that explain a problem, or "" if there is none."""

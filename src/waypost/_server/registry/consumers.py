@@ -51,11 +51,11 @@ class Dependency(msgspec.Struct, frozen=True):
     mtls: MtlsVerdict = ""
     """The verdict on the consumer's certificate for mutual TLS.
 
-    - "verified": The consumer has the grant, and the instances refuse plaintext or have seen none.
-    - "no grant": The consumer is not allowed to call the service.
-    - "revoked": The consumer's certificate is no longer current.
-    - "refused": One of the last two applies, and the service enforces mutual TLS.
-    - "": There is no verdict, or the consumer may also be calling in plaintext.
+    It is ``verified`` if the consumer has the grant, and the instances refuse plaintext or have
+    seen none. It is ``no grant`` if the consumer is not allowed to call the service, and
+    ``revoked`` if its certificate is no longer current. If the service enforces mutual TLS,
+    ``refused`` replaces those two. It is empty if there is no verdict, or if the consumer may also
+    be calling in plaintext.
     """
 
 
