@@ -15,7 +15,6 @@ from collections.abc import AsyncGenerator
 from functools import partial
 
 import grpc
-import grpc.aio
 
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.consul import ACCOUNT_S

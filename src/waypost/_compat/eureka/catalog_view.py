@@ -62,7 +62,7 @@ class NodeCaches:
         key = (regions, omits_namespace)
         applications = self._rendered.get(key)
         if applications is None:
-            applications = {}
+            applications = dict[ServiceName, ApplicationView]()
             self._rendered[key] = applications
             self._unfiltered.across_sites(regions).on_removal(applications, applications.pop)
         return applications

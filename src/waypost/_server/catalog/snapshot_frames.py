@@ -9,7 +9,8 @@ adds their lengths and checksums.
 """
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from typing import Any, Final
 
 import msgspec
 
@@ -340,7 +341,8 @@ TableFrame = (
 """The frames whose only field is ``rows``."""
 
 
-class PlainTable(NamedTuple):
+@dataclass(frozen=True)
+class PlainTable:
     """Where the catalog keeps a table, and how many of its rows go into one frame."""
 
     table_of: Callable[[Catalog], dict[Any, Any]]

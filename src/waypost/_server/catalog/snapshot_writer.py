@@ -90,10 +90,10 @@ def capture_frames(
     table_rows = len(checked) + len(node_checks) + len(entries) + len(restores)
 
     plain_tables: list[Iterable[Frame]] = []
-    for frame_type, (table_of, rows_per_frame) in PLAIN_TABLES.items():
-        table = table_of(catalog).copy()
-        table_rows += len(table)
-        plain_tables.append(map(frame_type, _encode_batches(table.items(), rows_per_frame)))
+    for frame_type, table in PLAIN_TABLES.items():
+        rows = table.table_of(catalog).copy()
+        table_rows += len(rows)
+        plain_tables.append(map(frame_type, _encode_batches(rows.items(), table.rows_per_frame)))
 
     head = frames.Head(
         magic=MAGIC,

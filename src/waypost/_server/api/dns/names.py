@@ -205,7 +205,7 @@ class Names:
 
         A name without such an ending refers to this site.
         """
-        has_dc_label = len(parts) > 1 and parts[-1] == b"dc"
+        has_dc_label = parts[-1] == b"dc" and parts != (b"dc",)
         without_dc = parts[:-1] if has_dc_label else parts
         if self._is_site(without_dc[-1]):
             return without_dc[:-1], without_dc[-1]

@@ -117,7 +117,7 @@ class SessionTable:
 
         of_node = self._by_node.get(session.node)
         if of_node is None:
-            of_node = [{} for _ in range(SHARDS)]
+            of_node = [dict[SessionId, None]() for _ in range(SHARDS)]
             self._by_node[session.node] = of_node
         of_node[number][session.id] = None
 

@@ -131,8 +131,10 @@ class ServiceProtection:
         catalog = self._node.catalog
         table = catalog.identities
         trust = catalog.trust
-        version, stamps = self._stamps.get(service, (None, {}))
-        if version is not table.callers_version:
+        cached = self._stamps.get(service)
+        if cached is not None and cached.version is table.callers_version:
+            stamps = cached.stamps
+        else:
             version = table.callers_version
             identities = list(table.by_name.values())
             stamps = {
