@@ -92,7 +92,10 @@ def _evaluated(owner: griffe.Object, expression: object) -> object:
             if cls and (field := cls.members.get(expression.last.name)) and field.is_attribute:
                 return _evaluated(cls, field.value)
     if isinstance(expression, griffe.ExprBinOp) and expression.operator == "/":
-        return str(float(_evaluated(owner, expression.left)) / float(expression.right))
+        dividend = _evaluated(owner, expression.left)
+        divisor = _evaluated(owner, expression.right)
+        if isinstance(dividend, str) and isinstance(divisor, str):  # Griffe keeps literals as text.
+            return str(float(dividend) / float(divisor))
     return expression
 
 
