@@ -51,7 +51,7 @@ class Program(Process):
     def finish(self, code: int = 0) -> str:
         """Wait for the exit, check the exit code, and return the output."""
         assert self.wait(PROGRAM_TIMEOUT_S).code == code, self
-        assert "Traceback" not in self.err
+        assert "Traceback" not in self.err, self.err
         return self.out
 
 

@@ -1,8 +1,9 @@
 """Run ``test_laptop.py`` on a Windows CPython under Wine. Arguments are passed on to pytest.
 
 The first run builds the environment in ``.cache/wine``. It needs micromamba, and the Debian
-packages wine, wine64 and binutils-mingw-w64-x86-64. Set ``WINE_PYTHON`` to choose another Python
-version. Wine uses Linux's TCP stack and file system, so a run does not test those of Windows.
+packages wine, wine64 and binutils-mingw-w64-x86-64. Every run needs root. Set ``WINE_PYTHON`` to
+choose another Python version. Wine uses Linux's TCP stack and file system, so a run does not test
+those of Windows.
 """
 
 import os
@@ -12,6 +13,7 @@ import sys
 import threading
 from pathlib import Path
 
+from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
 
 VERSION = os.environ.get("WINE_PYTHON", "3.13")
@@ -73,13 +75,8 @@ def copy_output(process: subprocess.Popen[bytes]) -> None:
         os.write(sys.stdout.fileno(), chunk)
 
 
-def main() -> int:
+def run_tests() -> int:
     """Run the tests, and return pytest's exit code."""
-    if missing := [name for name in PROGRAMS if not shutil.which(name)]:
-        sys.exit(f"Cannot find {', '.join(missing)}. See .ci/packages.sh for the packages.")
-    if not (HOME / "built").exists():
-        build()
-    install()
     tests = ("tests/system/platforms/test_laptop.py", "-p", "no:cacheprovider", *sys.argv[1:])
     command = ["wine", str(PYTHON / "python.exe"), "-u", "-m", "pytest", *tests]
     # Start Wine's services first, or they would keep the pipe below open.
@@ -97,6 +94,19 @@ def main() -> int:
         return pytest.wait()
     finally:
         run("wineserver", "--kill")  # This ends only the processes of this prefix.
+
+
+def main() -> int:
+    if missing := [name for name in PROGRAMS if not shutil.which(name)]:
+        sys.exit(f"Cannot find {', '.join(missing)}. See .ci/packages.sh for the packages.")
+    if not (HOME / "built").exists():
+        build()
+    install()
+
+    # 'waypost run' lists the sockets of a starting program. If the machine has a few hundred other
+    # connections, that takes Wine 8 so long that the program's imports stall for minutes.
+    with private_loopback():
+        return run_tests()
 
 
 if __name__ == "__main__":
