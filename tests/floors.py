@@ -44,6 +44,7 @@ TEST_TOOLS = (
     "opentelemetry-sdk",
     "gevent",
     "h2",
+    "hypercorn",
     "psutil",
     "starlette",
     "websockets",
