@@ -220,6 +220,9 @@ def _install_python(machine: Machine) -> None:
     machine.write("opt/waypost/pyvenv.cfg", "home = /opt/python/bin\n")
     packages = f"opt/waypost/lib/{python}/site-packages"
     machine.write(f"{packages}/checkout.pth", "/opt/sources\n/opt/packages\n")
+    # The CPython of conda-forge looks for time zones under its original path, which may be hidden.
+    time_zones = "import os; os.environ['PYTHONTZPATH'] = '/usr/share/zoneinfo'\n"
+    machine.write(f"{packages}/time-zones.pth", time_zones)
     machine.write(f"{packages}/waypost.pth", (ROOT / "src/waypost.pth").read_text())
     # The interpreter may look for its library at the host's path.
     for each in Path(sys.base_prefix, "lib").glob("libpython*.so.*"):
