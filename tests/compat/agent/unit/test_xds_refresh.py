@@ -3,11 +3,14 @@
 import asyncio
 import socket
 
+import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
 from waypost._compat.agent.xds_cache import _DeltaFetch
 from waypost._compat.xds.resources import EDS
 from waypost._compat.xds.tunnel import HALF_CLOSE, MESSAGE, STATUS, Status, Tunnel
+
+pytestmark = [pytest.mark.slow, pytest.mark.needs("xds")]
 
 
 def removal_of(name: str, version: str) -> bytes:
