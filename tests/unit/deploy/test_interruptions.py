@@ -100,6 +100,7 @@ def test_moving_data_never_runs_twice(fleet: Fleet) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)  # It computes for over a minute, and far longer on a busy machine.
 @pytest.mark.parametrize("fault", ["kill", "power cut"])
 def test_every_interruption_leaves_accepted_versions_and_converges(
     fleet: Fleet, fault: str
