@@ -1,0 +1,89 @@
+"""Install the earlier releases of Waypost from the repository's history.
+
+A release runs with the libraries of the current environment, so installing it needs no network.
+"""
+
+import compileall
+import io
+import site
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import venv
+from pathlib import Path
+from typing import Final
+
+from tests.support.downloads import cached
+from tests.support.paths import ROOT
+
+RELEASES: Final = (
+    "0980581111904402f6e5bc8e8e6bd53666eb016c",  # 1.0.0
+    "5aa4e6463a50d6276f253d2a6ae3c7ce41e40cb1",  # 1.0.0
+)
+"""The commit of each earlier release, oldest first. This build must open what they have stored."""
+MIXABLE: Final = RELEASES[1:]
+"""The releases whose nodes and clients must work together with this build: all but the first."""
+
+
+def short(commit: str) -> str:
+    """Return the name of a release in the ids of tests and the paths of samples."""
+    return commit[:8]
+
+
+def git(commit: str, *arguments: str) -> bytes:
+    """Run a Git command that reads a release's commit, and return its output."""
+    command = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
+    found = subprocess.run([*command, "cat-file", "-e", commit], capture_output=True, check=False)
+    assert found.returncode == 0, (
+        f"The repository lacks the release {short(commit)}. Run the tests in a Git clone, and "
+        "fetch its history with 'git fetch --unshallow'."
+    )
+    return subprocess.run([*command, *arguments], stdout=subprocess.PIPE, check=True).stdout
+
+
+def installed(commit: str) -> Path:
+    """Return a directory with the ``waypost/`` and ``waypost.pth`` of a release's wheel."""
+    # A cached copy must not hide that the history is missing.
+    full_commit = git(commit, "rev-parse", commit).decode().strip()
+
+    def install(directory: Path) -> None:
+        archive = git(commit, "archive", f"{commit}:src")
+        with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+            files.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+            files.extractall(directory)
+        (directory / "waypost/_protocol/commit.txt").write_text(f"{full_commit[:8]}\n")
+        compileall.compile_dir(directory, quiet=1)
+        _share(directory)
+
+    return cached(["release", full_commit, sys.version], install)
+
+
+def python(commit: str) -> str:
+    """Return an interpreter in which ``import waypost`` imports a release.
+
+    It needs no environment variable, so the processes that the release starts run the release too.
+    """
+    package = installed(commit)
+    libraries = site.getsitepackages()
+
+    def create(directory: Path) -> None:
+        venv.create(directory, with_pip=False, symlinks=True)
+        packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(directory)}))
+        # The release must precede this build, wherever $PYTHONPATH or the libraries have that.
+        lines = [f"import sys; sys.path.insert(0, {str(package)!r})", *libraries]
+        lines.append((package / "waypost.pth").read_text())
+        (packages / "waypost.pth").write_text("\n".join(lines))
+        _share(directory)
+
+    return str(cached([str(package), sys.executable, *libraries], create) / "bin/python")
+
+
+def command(commit: str) -> list[str]:
+    """Return the command that runs a release's ``waypost``."""
+    return [python(commit), "-P", "-m", "waypost"]
+
+
+def _share(directory: Path) -> None:
+    """Let all users read a directory, because deployed programs run under their own users."""
+    subprocess.run(["chmod", "-R", "a+rX", directory], check=True)
