@@ -21,7 +21,7 @@ from waypost._protocol.access.connection_string import parse_connection_string
 PYTHON = sys.executable
 ANY_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")
 WITH_CONSUL = {"WAYPOST_SERVE_WITH": "consul"}
-"""Enables the Consul API in any build. Older builds always serve it, and reject ``--with``."""
+"""The environment that enables the Consul API."""
 
 
 class Ours:

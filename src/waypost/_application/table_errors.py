@@ -128,9 +128,6 @@ def _fix_for_unknown_key(
         run_table = key_text(("services", name, "run"))
         return f" A {kind} serves nothing, so move the program to [{run_table}]."
 
-    if table_type is RunTable and unknown == "mtls":
-        return f' Write mtls = "enforced" or "optional" in [{outer_table}].'
-
     if section == "services":
         headings = _inner_tables_with(unknown, name)
         if headings:

@@ -6,7 +6,6 @@ A learner is a node that receives the log but does not vote. An invite is a toke
 node can join. The fingerprint, at the end of a connection string, identifies the cluster's secret.
 """
 
-import shlex
 import sys
 from contextlib import closing
 from pathlib import Path
@@ -60,21 +59,7 @@ _STYLES: Final = {
 }
 
 
-class _ClusterCommands(click.Group):
-    """A group that refers the user from ``add`` to ``promote``."""
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[0] == "add" and not ctx.resilient_parsing:
-            command = shlex.join(["waypost", "cluster", "promote", *args[1:]])
-            raise click.UsageError(
-                f"Unknown command 'add'. To make a learner a voting member, run '{command}'.", ctx
-            )
-        return super().resolve_command(ctx, args)
-
-
-@click.group(cls=_ClusterCommands)
+@click.group()
 def cluster() -> None:
     """Inspect a running cluster, or change its members or consensus engine.
 

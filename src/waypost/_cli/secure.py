@@ -1,6 +1,5 @@
 """The ``waypost secure`` command, which changes the authentication mode of the registry."""
 
-import shlex
 from typing import Literal
 
 import click
@@ -8,29 +7,13 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.allow import MODES
 from waypost._cli.client_calls import run
-from waypost._cli.mtls import mtls
 from waypost._cli.options import anyway_option, is_given, json_option, server_option
 from waypost._cli.output import echo
 from waypost._client.admin import request_access
 from waypost._protocol.native.admin_wire import AccessRequest
 
 
-class _SecureCommand(click.Command):
-    """A command that refers the user to ``waypost mtls`` if the arguments name a service."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        # Only a parser with the options of mtls can distinguish a service from an option's value.
-        as_mtls = mtls.make_context("mtls", list(args), ctx.parent, resilient_parsing=True)
-        if as_mtls.params["name"] is not None and not ctx.resilient_parsing:
-            raise click.UsageError(
-                "'waypost secure' applies to the registry, and takes no service. For the mutual "
-                f"TLS of a service, run 'waypost mtls {shlex.join(args)}'.",
-                as_mtls,
-            )
-        return super().parse_args(ctx, args)
-
-
-@click.command(cls=_SecureCommand)
+@click.command()
 @click.option("--enforce", is_flag=True, help="Require a token from every client.")
 @click.option(
     "--back",

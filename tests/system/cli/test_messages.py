@@ -1,7 +1,6 @@
 """Tests for the CLI's help texts and its messages for common mistakes."""
 
 import os
-import shlex
 from pathlib import Path
 
 import pytest
@@ -35,41 +34,6 @@ def test_mistyped_argument_gets_a_suggestion(
     assert refused.code == 64
     assert message in refused.err
     assert len(refused.err.splitlines()) == 1
-
-
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [
-        ("secure orders", "mtls orders"),
-        ("secure orders --back", "mtls orders --back"),
-        ("secure --namespace shop --enforce orders", "mtls --namespace shop --enforce orders"),
-        ("secure orders --data-dir 'no such'", "mtls orders --data-dir 'no such'"),
-        ("secure '' --back", "mtls '' --back"),
-        ("cluster add d", "cluster promote d"),
-        (
-            "cluster add --json d --data-dir 'no such'",
-            "cluster promote --json d --data-dir 'no such'",
-        ),
-    ],
-)
-def test_old_spelling_only_shows_the_new_command(cli: Cli, old: str, new: str) -> None:
-    # A request to this address would end with the exit code 3.
-    refused = cli.run(*shlex.split(old), server="127.0.0.1:1")
-
-    assert (refused.code, refused.out) == (64, "")
-    assert f"run 'waypost {new}'." in refused.err
-    assert len(refused.err.splitlines()) == 1
-
-
-@pytest.mark.parametrize("old", ["secure orders", "cluster add d"])
-def test_new_command_is_shown_without_the_token(cli: Cli, old: str) -> None:
-    refused = cli.run(*old.split(), "--server", f"wpt_{'a1' * 20}@127.0.0.1:1")
-
-    assert "--server wpt_...@127.0.0.1:1'" in refused.err
-
-
-def test_value_of_an_option_of_secure_is_not_a_service(cli: Cli) -> None:
-    assert cli.run("secure", "--server", "127.0.0.1:1").code == 3
 
 
 def test_mistyped_service_or_id_gets_a_suggestion(

@@ -176,9 +176,8 @@ def test_examples_in_the_guide_are_valid(page: str, tmp_path: Path) -> None:
         VALIDATOR.validate(tomllib.loads(text))
 
 
-@pytest.mark.parametrize("text", ["mtls = true", 'mtls = "enforced"'])
-def test_mutual_tls_has_only_the_key_of_the_service(text: str, tmp_path: Path) -> None:
-    (tmp_path / "a.toml").write_text(f'[services.a.run]\ncommand = "a"\n{text}')
+def test_mutual_tls_has_only_the_key_of_the_service(tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text('[services.a.run]\ncommand = "a"\nmtls = "enforced"')
 
-    with pytest.raises(Invalid, match=r'run.mtls: .*"enforced" or "optional" in \[services.a\]'):
+    with pytest.raises(Invalid, match=r"run.mtls: .*Move it to \[services.a\]"):
         read_configuration(tmp_path, "", {})
