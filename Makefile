@@ -1,4 +1,5 @@
-# Each target creates .venv if necessary, and needs only Python 3.11 or later and pip.
+# Each target creates .venv if necessary. Unless its description says more, it needs only Python 3.11
+# or later and pip.
 
 PYTHON ?= python3
 VENV := .venv
@@ -23,7 +24,7 @@ LIGHT = -p no:schemathesis -p no:faker -p no:anyio
 
 .PHONY: help demo demo-cluster demo-apis shop docs images
 .PHONY: test test-kubernetes matrix prove bench dist lock format clean
-.PHONY: check check-with-pyright check-with-the-others
+.PHONY: check check-console check-with-pyright check-with-the-others
 
 help:  ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -132,6 +133,9 @@ check-with-the-others:
 	$(BIN)/lint-imports
 	$(BIN)/python -m tests.tidy
 	$(BIN)/mypy
+
+check-console:  ## Lint the console's JavaScript (needs npm)
+	npx --yes --ignore-scripts @biomejs/biome@2.6.9 lint --error-on-warnings src/waypost/_server/api/rest/console
 
 bench: $(STAMP)  ## Run the benchmarks, compared with etcd if it is installed
 	$(BIN)/python -m benchmarks

@@ -10,6 +10,7 @@ let uPlot = null;
 
 /** Loads the chart library. Call it before creating a chart. */
 export async function loadCharts() {
+  // biome-ignore lint/correctness/noUnresolvedImports: The node serves vendor/ from this folder.
   uPlot ??= (await import("./uplot-1.6.32.js")).default;
 }
 

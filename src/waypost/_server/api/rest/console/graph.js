@@ -22,8 +22,9 @@ let latest = { key: "" }; // The layout is kept while only the figures change, s
 const shortened = (name) => (name.length > NAME_CHARS_MAX ? `${name.slice(0, NAME_CHARS_MAX - 1)}…` : name);
 
 async function layOut(boxes, edges) {
+  // biome-ignore lint/correctness/noUnresolvedImports: The node serves vendor/ from this folder.
   await import("./elk-api-0.13.0.js");
-  engine ??= new ELK({ workerUrl: new URL("elk-worker-0.13.0.js", import.meta.url).href });
+  engine ??= new globalThis.ELK({ workerUrl: new URL("elk-worker-0.13.0.js", import.meta.url).href });
   const index = new Map(boxes.map(({ name }, at) => [name, at]));
   const outgoing = (name) => edges.filter((each) => each.from === name).length;
   const incoming = (name) => edges.filter((each) => each.to === name).length;
