@@ -377,8 +377,9 @@ def unsupported_format(subject: str, found: int, supported: int) -> CorruptData:
     if found < supported:
         return CorruptData(
             f"{subject} was written by an earlier, unreleased build of Waypost (format {found} "
-            f"instead of {supported}), and cannot be converted. Use that build to read it, or "
-            "create a new registry elsewhere."
+            f"instead of {supported}), and cannot be converted. Serve it with that build, start a "
+            "new registry elsewhere, and copy the declarations with 'waypost export' and 'waypost "
+            "apply', and the instances with 'waypost sync'."
         )
     return CorruptData(
         f"{subject} has format {found}, but this version of Waypost reads format {supported}. "

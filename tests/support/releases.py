@@ -5,6 +5,7 @@ A release runs with the libraries of the current environment, so installing it n
 
 import compileall
 import io
+import os
 import site
 import subprocess
 import sys
@@ -82,6 +83,12 @@ def python(commit: str) -> str:
 def command(commit: str) -> list[str]:
     """Return the command that runs a release's ``waypost``."""
     return [python(commit), "-P", "-m", "waypost"]
+
+
+def environment(commit: str) -> dict[str, str]:
+    """Return the variables with which the current interpreter imports a release."""
+    paths = [str(installed(commit)), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return {"PYTHONPATH": os.pathsep.join(paths)}
 
 
 def _share(directory: Path) -> None:

@@ -42,11 +42,13 @@ from waypost._protocol.native.admin_wire import (
     ClusterState,
     MemberView,
 )
+from waypost._protocol.versions import NEWEST
 from waypost._server.pki.cluster_secret import (
     generate_cluster_secret,
     generate_invite,
     read_cluster_secret,
 )
+from waypost.errors import Rejected
 
 _IS_RESPONDING_NODE: Final = 0
 """The ``last_contact_ms`` with which the responding node lists itself."""
@@ -377,6 +379,13 @@ def upgrade(server: str) -> int | None:
     async def send_request() -> None:
         await request_cluster(server, ClusterRequest("upgrade"))
         node, _ = await read_status(server)
+        # An older node knows no higher version, so it reports success without raising anything.
+        if node.cluster_version < NEWEST:
+            raise Rejected(
+                f"The cluster version is still {node.cluster_version}, because node {node.node} "
+                f"does not support version {NEWEST}. Upgrade Waypost on every node, then try again."
+            )
+
         text = f"The cluster version is {node.cluster_version}."
         if len({build.version for build in node.builds.values()}) > 1:
             listed = ", ".join(

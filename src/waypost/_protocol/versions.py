@@ -6,8 +6,9 @@ it supports a newer one. An operator raises the version after all nodes have bee
 until then any node can be downgraded. The design follows etcd's cluster version, except that the
 version is never raised automatically.
 
-A new command, a new snapshot format or a different result of an existing command needs a new
-version. ``docs/how-to/cluster.md`` states the policy for users.
+A new command, field, type or result in the log needs a new version, and so does a new snapshot
+format. ``versioned`` shows how to declare that. ``docs/how-to/cluster.md`` states the policy for
+users.
 """
 
 from typing import Final
@@ -16,7 +17,9 @@ import msgspec
 
 V1: Final = 1
 """The version of Waypost 1.0, and of any log that contains no ``RaiseVersion`` command."""
-NEWEST: Final = V1
+V2: Final = 2
+"""The version of Waypost 1.1."""
+NEWEST: Final = V2
 """The highest cluster version that this build supports. New clusters start with this version."""
 
 

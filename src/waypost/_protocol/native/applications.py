@@ -27,6 +27,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.versions import V1
 from waypost.model import ServiceName
 
 RECORD_BYTES_MAX: Final = 512 << 10
@@ -150,6 +151,8 @@ class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
     record: ApplicationRecord | None
     alive: dict[str, tuple[str, ...]] = {}
     """The record's programs that still renew their leases, on each machine that has any."""
+    cluster_version: int = V1
+    """The cluster version, which limits the fields of the next record. Waypost 1.0 omits it."""
 
 
 class Confirmation(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,7 +3,8 @@
 The payload of a log entry is a ``LogBatch``, which contains the leader's timestamp and the writes
 of many connections. The commands of one write form a *part*, which is encoded once and then passed
 along as bytes. The format is positional MessagePack (``array_like``, with integer tags), so old
-logs remain readable as long as fields are only appended.
+logs remain readable as long as fields are only appended. A new command or field must declare its
+cluster version (see ``versioned``).
 
 Every command that can be decoded can also be applied. A refusal is returned as an ``Outcome`` and
 never raised, because an exception would halt the log. Commands never read a clock or generate
@@ -879,8 +880,6 @@ Command = (
     | RecordRun
     | ActFor
 )
-SINCE_VERSION: Final[dict[type[Command], int]] = {}
-"""The cluster version that introduced each command. The commands of version 1 are not listed."""
 ClientCommand = Register | RegisterChecked | ServiceCommand | DrainHost | CheckCommand | RecordRun
 """The commands that a client may send. All other commands are created by nodes."""
 InternalCommand = (

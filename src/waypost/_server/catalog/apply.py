@@ -21,6 +21,8 @@ from waypost._protocol.native.commands import (
     RaiseVersion,
     Refused,
 )
+from waypost._protocol.versioned import as_of
+from waypost._protocol.versions import NEWEST
 from waypost._server.catalog import (
     applications,
     checks,
@@ -138,6 +140,11 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
     An authenticated write starts with an ``ActFor``, which names its identity and has no outcome.
     Its commands are refused if that identity was changed or revoked after the write was authorized.
     """
+    if catalog.version < NEWEST:
+        # An older node passes on the fields that it does not know, and applies the write without
+        # them. This node must get the same result.
+        commands = as_of(commands, catalog.version)
+
     outcomes: list[Outcome] = []
     acts_for = commands[0] if commands else None
     if type(acts_for) is ActFor:

@@ -12,7 +12,6 @@ The parameter ``name`` is the name of the identity that is charged.
 from collections.abc import Sequence
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.access.identities import OPERATOR, may_register
@@ -34,6 +33,7 @@ from waypost._protocol.native.commands import (
     Transact,
 )
 from waypost._protocol.native.declarations import NAMED_KINDS, Entry, EntryChange
+from waypost._protocol.versioned import encoded_size
 from waypost._server.catalog.declarations import applicant_of, plan, resource_of
 from waypost._server.catalog.routing import rule_after
 from waypost._server.catalog.state import Catalog
@@ -73,7 +73,6 @@ _RUNS_BYTES: Final = 64 << 10
 
 The runs are not charged one by one. This amount covers all of them if their text is ASCII.
 """
-_encode = msgspec.msgpack.Encoder().encode
 
 
 def charges_of(catalog: Catalog, name: str, command: Command) -> dict[Resource, Share]:
@@ -97,11 +96,11 @@ def charges_of(catalog: Catalog, name: str, command: Command) -> dict[Resource, 
         case Override():
             values = catalog.overrides.values_after(command)
             key = (command.service, command.id)
-            share = Share(name, bytes=_ROW_BYTES + len(_encode((key, values))))
+            share = Share(name, bytes=_ROW_BYTES + encoded_size((key, values)))
             # Removing a value must succeed even if the identity has reached its quota.
             return {} if command.values == NO_VALUES else {override_resource(key): share}
         case DrainHost(host, namespace, service, is_drained=True):
-            size = _ROW_BYTES + len(_encode(command))
+            size = _ROW_BYTES + encoded_size(command)
             return {host_resource(host, namespace, service): Share(name, bytes=size)}
         case SetRouting(service, rule) if rule is not None:
             active = catalog.rule_of(service).active_rollout
@@ -110,12 +109,12 @@ def charges_of(catalog: Catalog, name: str, command: Command) -> dict[Resource, 
             # added later.
             if rule.rollout and active and rule.rollout.plan == active.plan:
                 return {}
-            size = len(_encode((service, rule_after(catalog, command))))
+            size = encoded_size((service, rule_after(catalog, command)))
             return {(ROUTING, service): Share(name, bytes=_ROW_BYTES + size)}
         case Apply():
             return _charges_of_configuration(catalog, name, command)
         case OpenLockSession():
-            size = _LOCK_SESSION_BYTES + len(_encode(command))
+            size = _LOCK_SESSION_BYTES + encoded_size(command)
             return {(LOCK_SESSION, command.id): Share(name, bytes=size)}
         case _:
             return {}
@@ -123,7 +122,7 @@ def charges_of(catalog: Catalog, name: str, command: Command) -> dict[Resource, 
 
 def share_of_instance(name: str, instance: Instance) -> Share:
     """Return the quota usage of an instance without its checks."""
-    size = _ROW_BYTES + len(_encode(replace(instance, port=0, incarnation=0)))
+    size = _ROW_BYTES + encoded_size(replace(instance, port=0, incarnation=0))
     return Share(name, instances=1, bytes=size)
 
 
@@ -135,7 +134,7 @@ def add_checks(share: Share, checks: Sequence[Check]) -> None:
     """
     share.checks += len(checks)
     for check in checks:
-        share.bytes += len(_encode(check)) + OUTPUT_BYTES_MAX
+        share.bytes += encoded_size(check) + OUTPUT_BYTES_MAX
 
 
 def charge_of_instance(
@@ -149,8 +148,8 @@ def charge_of_instance(
 def share_of_node(catalog: Catalog, owner: str, node: str) -> Share:
     """Return the quota usage of a node's stored entry and checks."""
     checks = [state.check for state in catalog.checks.of_node(node)]
-    encoded = _encode((node, catalog.nodes.entries.get(node), checks))
-    size = _ROW_BYTES + len(encoded) + len(checks) * OUTPUT_BYTES_MAX
+    stored_bytes = encoded_size((node, catalog.nodes.entries.get(node), checks))
+    size = _ROW_BYTES + stored_bytes + len(checks) * OUTPUT_BYTES_MAX
     return Share(owner, checks=len(checks), bytes=size)
 
 
@@ -197,7 +196,7 @@ def _charges_of_configuration(catalog: Catalog, name: str, command: Apply) -> di
 def _declaration_bytes(change: EntryChange, entry: Entry | None) -> int:
     if entry is None:
         return 0
-    size = _DECLARATION_BYTES + len(_encode(entry))
+    size = _DECLARATION_BYTES + encoded_size(entry)
     return size if change.kind == "services" else size + _RUNS_BYTES
 
 

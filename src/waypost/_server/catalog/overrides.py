@@ -38,7 +38,7 @@ from waypost._protocol.native.commands import (
     SetHealth,
 )
 from waypost._protocol.overrides import is_maintenance
-from waypost._server.catalog.rows import pack
+from waypost._protocol.versioned import encoded_size
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, Layer, overridden
 from waypost._server.catalog.tables.ownership import OVERRIDE, Resource, override_resource
@@ -92,7 +92,7 @@ def _override(catalog: Catalog, command: Override) -> Outcome:
     key = (command.service, command.id)
     values = table.values_after(command)
     layer = table.layers.get(key)
-    size = len(pack(values))
+    size = encoded_size(values)
     if size > VALUES_BYTES_MAX:
         return Refused(
             Invalid.code,

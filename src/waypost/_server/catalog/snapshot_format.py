@@ -9,13 +9,16 @@ is handed over in *chunks* of bytes, whose boundaries have no meaning.
 ``snapshot_loader`` rebuilds a catalog from them.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 from zlib import crc32
 
 import msgspec
 
+from waypost._protocol.versioned import encode_as_of
+from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.history import CHANGES_MAX
 from waypost._server.catalog.snapshot_frames import MAGIC, FormatPrefix, Frame, damaged
 from waypost._server.catalog.snapshot_loader import SnapshotLoader
@@ -90,6 +93,12 @@ def load(chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX) -> Catalog:
 def _dump(catalog: Catalog, chunk_bytes: int, *, with_history: bool) -> Iterator[bytes]:
     """Yield b"" once the state has been captured, and then the chunks of the snapshot."""
     services, sessions = catalog.capture()
+    # Members compare the hashes of their snapshots when they move the log to etcd, so all builds
+    # must produce the same bytes for one cluster version.
+    encode: Callable[[Frame], bytes] = _encoder.encode
+    if catalog.version < NEWEST:
+        encode = partial(encode_as_of, version=catalog.version)
+
     try:
         payloads = capture_frames(
             catalog, services, sessions, format_version=FORMAT, with_history=with_history
@@ -100,7 +109,7 @@ def _dump(catalog: Catalog, chunk_bytes: int, *, with_history: bool) -> Iterator
         size = 0
         checksum = 0
         for payload in payloads:
-            data = _encoder.encode(payload)
+            data = encode(payload)
             checksum = crc32(data, checksum)
             parts += (len(data).to_bytes(4, "big"), checksum.to_bytes(4, "big"), data)
             size += len(data) + _HEADER_BYTES

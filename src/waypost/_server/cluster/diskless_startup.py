@@ -12,7 +12,7 @@ from typing import NamedTuple
 from waypost._consensus.core.contract import Boot
 from waypost._consensus.core.epoch import Epoch
 from waypost._os.rng import random
-from waypost._protocol.versions import NEWEST, V1
+from waypost._protocol.versions import V1
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.directory_identity import (
     generate_nid,
@@ -42,6 +42,8 @@ class _Registry(NamedTuple):
     """The newest epoch."""
     restored_id: str | None
     """The id that the registry got when a restore of etcd was accepted, if that has happened."""
+    initial_version: int
+    """The cluster version of a new registry. It is lower if an older build has created it."""
 
     @property
     def client_cluster_id(self) -> str:
@@ -103,8 +105,8 @@ async def open_diskless_node(
 
     _start_serving(config, node, engine, peers, external_logs)
 
-    if is_new:  # A new registry has no older nodes, so it can use the newest version at once.
-        InitialVersion(node, NEWEST).start()
+    if is_new:  # Otherwise, an older node may be running.
+        InitialVersion(node, registry.initial_version).start()
     if registry.restored_id:
         # Record the restore in the log, unless that has been done. The record marks the restored
         # instances as unconfirmed.
@@ -165,7 +167,7 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
     from waypost._server.engine.etcd.layout import keys_of
     from waypost._server.engine.etcd.preflight import require_private
     from waypost._server.engine.etcd.recovery import discard_failed_entry
-    from waypost._server.engine.etcd.registry_setup import find_epoch
+    from waypost._server.engine.etcd.registry_setup import find_epoch, read_initial_version
     from waypost._server.engine.etcd.restores import read_registry_id
     from waypost._server.interop.etcd.client import EtcdClient
 
@@ -183,7 +185,8 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
             await discard_failed_entry(client, etcd.prefix, cluster, epoch, config.name, shut_out)
         cluster, epoch = await find(accept_restored=config.accept_data_loss)
         restored_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
-    return _Registry(cluster, epoch, restored_id)
+        initial_version = await read_initial_version(client, etcd.prefix)
+    return _Registry(cluster, epoch, restored_id, initial_version)
 
 
 def _stop_without_secret(node: Node, engine: MemberEngine) -> None:

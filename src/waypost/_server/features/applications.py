@@ -54,9 +54,12 @@ class ApplicationOperations:
 
     async def _read(self, source: str) -> ApplicationState:
         stored = self._node.catalog.applications.get(source)
+        version = self._node.catalog.version
         if stored is None:
-            return ApplicationState(record=None)
-        return ApplicationState(record=stored.record, alive=await self._alive(stored.record))
+            return ApplicationState(record=None, cluster_version=version)
+
+        alive = await self._alive(stored.record)
+        return ApplicationState(record=stored.record, alive=alive, cluster_version=version)
 
     async def _alive(self, record: ApplicationRecord) -> dict[str, tuple[str, ...]]:
         """Return the programs that still renew their leases, by machine."""

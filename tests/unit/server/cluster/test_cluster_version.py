@@ -9,7 +9,6 @@ from tests.support.clusters import Cluster
 from tests.support.next_release import NEXT_VERSION, support_next_version
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._protocol.native import commands
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.native.commands import (
     FireEvent,
@@ -94,7 +93,7 @@ async def test_new_command_is_rejected_until_the_version_is_raised(
 ) -> None:
     await create_registry(config)
     support_next_version(monkeypatch)
-    monkeypatch.setitem(commands.SINCE_VERSION, FireEvent, NEXT_VERSION)
+    monkeypatch.setattr(FireEvent, "SINCE_VERSION", NEXT_VERSION, raising=False)
     async with running_server(config) as server:
         with pytest.raises(Rejected, match="Upgrade all nodes, then run 'waypost cluster upgrade'"):
             await server.registry.write([EVENT])

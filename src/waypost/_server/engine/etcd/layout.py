@@ -28,12 +28,14 @@ import hashlib
 import secrets
 import time
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
 from waypost._consensus.core.entry import Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._protocol.versioned import since
+from waypost._protocol.versions import V1, V2
 from waypost._server.interop.etcd.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
@@ -129,6 +131,8 @@ class Current(msgspec.Struct, frozen=True):
     epoch: bytes
     has_log: bool = False
     """True once a node has created the epoch's log. A missing log has then been deleted."""
+    initial_version: Annotated[int, since(V2)] = V1
+    """The newest cluster version of the build that created the registry, until it has a log."""
 
 
 class LiveNode(msgspec.Struct, frozen=True):

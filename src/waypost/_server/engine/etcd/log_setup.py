@@ -162,7 +162,7 @@ class LogOpener:
         """
         keys = self._keys
         current = current_key(self.root)
-        current_value = encode_current(self.cluster, self.epoch, has_log=True)
+        current_value = encode_current(self.cluster, self.epoch)
         try:
             response = await self.client.txn(
                 [

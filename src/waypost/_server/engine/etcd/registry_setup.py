@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
+from waypost._protocol.versions import NEWEST
 from waypost._server.engine.etcd.layout import (
     FORMAT,
     NO_MEMBER,
@@ -57,7 +58,9 @@ async def create_registry(client: EtcdClient, root: str) -> bool:
     epoch = Epoch(
         lineage=int(cluster, 16), number=1, engine=_ENGINE, members={nid: NO_MEMBER}, first=1
     )
-    value = encode_current(cluster, epoch, has_log=False)
+    value = msgspec.json.encode(
+        Current(FORMAT, cluster, encode_epoch(epoch), initial_version=NEWEST)
+    )
 
     for _ in range(ATTEMPTS):
         try:
@@ -156,9 +159,15 @@ async def read_current(client: EtcdClient, root: str) -> rpc.KeyValue:
     return (await client.range(rpc.range_request(current_key(root)))).one
 
 
-def encode_current(cluster: str, epoch: Epoch, *, has_log: bool) -> bytes:
-    """Encode the value of the current key."""
-    return msgspec.json.encode(Current(FORMAT, cluster, encode_epoch(epoch), has_log))
+async def read_initial_version(client: EtcdClient, root: str) -> int:
+    """Return the cluster version that the first node may give to an existing registry."""
+    current = _decode_current(root, await read_current(client, root))
+    return min(current.initial_version, NEWEST)
+
+
+def encode_current(cluster: str, epoch: Epoch) -> bytes:
+    """Encode the value of the current key for an epoch that has a log."""
+    return msgspec.json.encode(Current(FORMAT, cluster, encode_epoch(epoch), has_log=True))
 
 
 def _decode_current(root: str, current_kv: rpc.KeyValue) -> Current:

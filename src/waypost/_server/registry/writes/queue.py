@@ -13,11 +13,12 @@ is retried. A write with an unknown outcome is retried only if it has a deduplic
 Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.native.commands import SINCE_VERSION, Command, Origin, decode_part
-from waypost._protocol.versions import NEWEST, V1
+from waypost._protocol.native.commands import Command, Origin, decode_part
+from waypost._protocol.versioned import require_version
+from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.failed_entry import names_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.engine import OrderedLog
@@ -150,9 +151,12 @@ class WriteQueue:
             owner.failed(request_id, ReadOnly(why))  # Clients retry this without a failover.
             return
         version = self._replica.catalog.version
-        if version < NEWEST:
-            error = _too_new(commands, version)
-            if error is not None:
+        # Forwarded writes are exempt again. An older follower may forward a field that it does not
+        # know, but the catalog then ignores that field on every node.
+        if version < NEWEST and not isinstance(owner, RemoteOwner):
+            try:
+                require_version(commands, version)
+            except Rejected as error:
                 owner.failed(request_id, error)
                 return
 
@@ -391,14 +395,3 @@ class WriteQueue:
         writes = list(zip(message.parts, origins, protocols, strict=True))
         for number, (part, origin, protocol) in enumerate(writes):
             self.offer(part, owner, number, origin, protocol)
-
-
-def _too_new(commands: Iterable[Command], version: int) -> Rejected | None:
-    """Return an error if a command needs a higher cluster version, which older nodes may lack."""
-    needed = max((SINCE_VERSION.get(type(command), V1) for command in commands), default=V1)
-    if needed <= version:
-        return None
-    return Rejected(
-        f"This operation needs cluster version {needed}, but the cluster uses version {version}. "
-        "Upgrade all nodes, then run 'waypost cluster upgrade'."
-    )
