@@ -137,8 +137,8 @@ check-with-the-others:
 check-console:  ## Lint the console's JavaScript (needs npm)
 	npx --yes --ignore-scripts @biomejs/biome@2.6.9 lint --error-on-warnings src/waypost/_server/api/rest/console
 
-bench: $(STAMP)  ## Run the benchmarks, compared with etcd if it is installed
-	$(BIN)/python -m benchmarks
+bench: $(STAMP)  ## Run the benchmarks, compared with etcd if it is installed (ONLY=NAME)
+	$(BIN)/python -m benchmarks $(ONLY)
 
 dist: $(VENV)/.packaging  ## Build the sdist and the wheel in dist/, and test them
 	$(BIN)/python -m tests.dist

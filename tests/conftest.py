@@ -21,7 +21,11 @@ pytest_plugins = [
     "tests.gate",
 ]
 
-LONGEST = ("interop/dns/test_outage.py", "system/deployment/systemd/test_tutorial.py")
+LONGEST = (
+    "interop/dns/test_outage.py",
+    "system/deployment/systemd/test_tutorial.py",
+    "system/upgrades",
+)
 """These tests wait for minutes, so they start first and overlap with the others."""
 ON_SERVER_LOOP = (
     *(f"compat/{name}/unit" for name in ("across", "agent", "consul", "eureka", "nacos", "xds")),

@@ -1,8 +1,9 @@
 """Pytest plugin that divides the tests of ``.ci/run`` between the markers ``quick`` and ``gate``.
 
 ``make test`` runs ``quick``: the unit tests without the marker ``slow``, and ``QUICK_TESTS``. The
-rest of ``.ci/run`` runs ``gate``: the other unit tests, every system test on virtual time, and
-``TESTS``. No test gets both markers, and a test with the marker ``prove`` gets neither.
+rest of ``.ci/run`` runs ``gate``: the other unit tests, every system test on virtual time, every
+test in ``UPGRADES``, and ``TESTS``. No test gets both markers. Outside ``UPGRADES``, a test with
+the marker ``prove`` gets neither.
 
 Each test with real processes costs time and can fail on a busy machine, so list only one for each
 thing that users run. It must not download anything.
@@ -35,7 +36,9 @@ _SERVERS: Final = (
 )  # fmt: skip
 
 _ON_SYSTEMD: Final = "system/deployment/systemd/"
-"""The only folder that the gate may skip, because many containers have no writable cgroup2."""
+
+UPGRADES: Final = "system/upgrades/"
+"""The tests with the earlier releases. The gate runs all of them, and fails if there is none."""
 
 TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The tutorial
@@ -44,6 +47,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "system/docs/test_tutorial.py": (
         "test_readme_sets_a_policy_and_calls_from_node",
+        "test_readme_token_allows_only_the_named_services",
         "test_chinese_tutorial_has_the_same_steps",
     ),
     # Servers and clients under 'waypost run'
@@ -57,6 +61,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_frozen_program_falls_silent[uvicorn]",
     ),
     "interop/deploy/test_provider_reports.py": ("test_server_reports_every_outcome[uwsgi]",),
+    "interop/deploy/test_servers.py": ("test_faults_fail_no_idempotent_call[gunicorn]",),
     "interop/libraries/test_clients_under_run.py": (),
     "system/integrations/test_call_settings.py": (),
     "system/integrations/test_scenarios.py": ("test_all_adapters_follow_the_rule",),
@@ -70,9 +75,18 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "system/cli/test_up.py": (
         "test_only_the_named_dependency_may_be_called",
+        "test_dependencies_start_first_and_stop_last",
         "test_failed_start_shows_the_output_and_stops_the_others",
         "test_nothing_survives_a_killed_command",
     ),
+    # The Python API, without the extras too
+    "system/client/test_page.py": ("test_example_runs_unchanged",),
+    "system/processes/test_base_install.py": (
+        "test_plain_classes_and_integrations_make_calls",
+        "test_proxy_prints_its_install_command",
+    ),
+    # The configuration in Git
+    "system/cli/test_apply.py": ("test_diff_predicts_apply_and_a_second_run_writes_nothing",),
     # A deploy with systemd and ssh
     f"{_ON_SYSTEMD}test_two_machines.py": (),
     # The local proxy
@@ -83,10 +97,16 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/proxy/test_grpc.py": (),
     "system/proxy/test_long_lived.py": (),
     "system/proxy/test_messages.py": (),
+    # A cluster that secures itself
+    "system/security/test_on_machines.py": (
+        "test_invites_secure_a_cluster_without_leaking_secrets",
+    ),
     # Mutual TLS
     "system/security/test_mutual_tls.py": (
         "test_python_caller_presents_its_certificate",
+        "test_plaintext_is_refused",
         "test_identity_without_the_grant_learns_the_command",
+        "test_only_an_explicit_grant_in_the_right_namespace_permits",
         "test_only_a_valid_certificate_of_the_services_ca_passes",
         "test_ended_identity_loses_its_connections[recreate]",
         "test_open_path_forwards_nothing_of_the_caller",
@@ -96,7 +116,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "system/security/test_source_address.py": (),
     # The README and the console
-    "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged[linux]",),
+    "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged",),
+    "system/cli/test_main.py": ("test_module_entry_point_prints_the_version",),
     "system/console/test_login.py": ("test_viewer_sees_every_view_behind_a_proxy",),
     # The second demo runs real clients of DNS, Consul, Eureka, Nacos and xDS.
     "system/cli/test_demo.py": (
@@ -106,7 +127,12 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/api/test_rest_docs.py": ("test_examples_for_an_open_registry",),
     "system/clients/test_secured.py": (),
     "compat/across/system/test_secured_clients.py": ("test_grpc_authenticates_with_a_certificate",),
-    # A killed leader of etcd, a killed node, and a restore
+    # Raft and Paxos under simulated faults
+    "system/simulator/test_run.py": ("test_first_seeds_pass",),
+    # A killed provider, a killed leader of etcd, a killed node, and a restore
+    "system/processes/test_liveness.py": (
+        "test_killed_providers_leave_the_view_before_lease_ends",
+    ),
     "system/processes/test_cluster.py": (
         "test_acknowledged_writes_survive_the_loss_of_the_etcd_leader",
     ),
@@ -149,7 +175,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 @functools.cache
 def _may_have_quick_tests(path: Path) -> bool:
     file = _name_of(path)
-    if _kind_of(file) == "unit" and path.suffix == ".py":
+    if kind_of(file) == "unit" and path.suffix == ".py":
         return not _SLOW_MODULE.search(path.read_text("utf-8"))
     return file in QUICK_TESTS
 
@@ -158,7 +184,7 @@ def _name_of(path: Path) -> str:
     return path.as_posix().removeprefix(f"{_ROOT}/")
 
 
-def _kind_of(file: str) -> str:
+def kind_of(file: str) -> str:
     """Return "unit", "system" or "interop". Each folder in ``compat/`` has these kinds too."""
     return re.sub(r"^compat/\w+/", "", file).partition("/")[0]
 
@@ -166,20 +192,25 @@ def _kind_of(file: str) -> str:
 @pytest.hookimpl(tryfirst=True)  # The option -m must see the markers.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     quick, gate = _entries_of(QUICK_TESTS), _entries_of(TESTS)
-    missing = quick | gate
+    missing = quick | gate | {(UPGRADES, "")}
     for item in items:
+        file = _name_of(item.path)
+        if file.startswith(UPGRADES):
+            missing.discard((UPGRADES, ""))
+            item.add_marker("gate")
+            continue
         if item.get_closest_marker("prove"):
             continue
-        file = _name_of(item.path)
+
         entries = {(file, name) for name in ("", item.name, item.name.partition("[")[0])}
         missing -= entries
-        if _kind_of(file) == "unit":
+        if kind_of(file) == "unit":
             is_quick = _may_have_quick_tests(item.path) and not item.get_closest_marker("slow")
             item.add_marker("quick" if is_quick else "gate")
         elif entries & quick:
             item.add_marker("quick")
         elif entries & gate or (
-            _kind_of(file) == "system" and item.get_closest_marker("virtual_time")
+            kind_of(file) == "system" and item.get_closest_marker("virtual_time")
         ):
             item.add_marker("gate")
     if missing and config.option.check_gate:
@@ -191,10 +222,22 @@ def _entries_of(tests: dict[str, tuple[str, ...]]) -> set[tuple[str, str]]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+def pytest_runtest_makereport(
+    item: pytest.Item, call: pytest.CallInfo[None]
+) -> Generator[None, Any, Any]:
     report = yield
     is_promise = item.get_closest_marker("quick") and _name_of(item.path) in QUICK_TESTS
-    is_checked = item.config.option.check_gate and not _name_of(item.path).startswith(_ON_SYSTEMD)
+    is_checked = item.config.option.check_gate and not _lacks_systemd(call)
     if report.skipped and (is_promise or is_checked):
         report.outcome, report.longrepr = "failed", f"The gate must run this: {report.longrepr}"
     return report
+
+
+def _lacks_systemd(call: pytest.CallInfo[None]) -> bool:
+    """Return whether the test was skipped because its machines cannot boot here.
+
+    The gate allows only that skip, because many containers have no writable cgroup2.
+    """
+    if call.excinfo is None or not call.excinfo.errisinstance(pytest.skip.Exception):
+        return False
+    return any(str(entry.path).endswith("systemd_machines.py") for entry in call.excinfo.traceback)

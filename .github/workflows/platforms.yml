@@ -28,6 +28,8 @@ jobs:
       options: --privileged --init  # Some tests create network namespaces, or leave orphans to PID 1.
     steps:
       - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0  # The tests install the earlier releases from the history.
       - run: git config --global --add safe.directory "$PWD"
       - run: .ci/run
 

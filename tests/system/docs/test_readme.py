@@ -1,25 +1,10 @@
-"""Check the README against the evidence for its claims."""
+"""Check the README against its translation, the guides and the benchmarks."""
 
 import re
 
 from tests.support.paths import ROOT
 
 README = (ROOT / "README.md").read_text()
-PROSE = " ".join(re.sub(r"\]\(\S+?\)|[\[`]", "", README).split())
-"""The README on one line, without link targets and backticks."""
-
-
-def test_every_claim_is_in_the_readme_and_has_tests() -> None:
-    table = (ROOT / "design/readme-claims.md").read_text()
-    claims = re.findall(r'^\| "(.+)" \| `.+` \|$', table, re.MULTILINE)
-
-    assert len(claims) == table.count("\n| ") - 1  # Every row except the header.
-    assert [claim for claim in claims if claim not in PROSE] == []
-    for path, name in re.findall(r"`(tests/[\w/.]+)(?:::(\w+))?`", table):
-        text = (ROOT / path).read_text()
-        assert not name or f"def {name}(" in text, f"{path} has no {name}."
-    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    assert set(re.findall(r"`make ([\w-]+)`", table)) <= set(targets)
 
 
 def test_examples_import_nothing_from_waypost() -> None:

@@ -86,9 +86,11 @@ def test_readme_example_works_unchanged(machine: Machine) -> None:
     machine.env["PATH"] = os.pathsep.join([*programs, machine.env["PATH"]])
 
     up = machine.waypost("up")
-    machine.env["WAYPOST"] = up.wait_for_event("ready")["WAYPOST"]
+    ready = up.wait_for_event("ready")
+    machine.env["WAYPOST"] = ready["WAYPOST"]
     up.expect(lambda: "It found uvicorn" in up.err, "the hook has registered the server")
 
+    assert "<title>" in get(ready["console"]).text
     assert len(machine.json("resolve", "orders")["instances"]) == 2
     machine.env["PYTHONWARNINGS"] = "error"
     assert machine.waypost(*call.split()).finish() == "{'name': 'tea'}\n"

@@ -12,6 +12,16 @@ from simulator.run import run_plan
 from waypost._server.registry.writes.replica import Replica
 
 
+@pytest.mark.parametrize("engine", ENGINES)
+def test_first_seeds_pass(engine: Engine) -> None:
+    summary = Summary(engine)
+    for outcome in run_all(engine, range(12), 1):
+        assert outcome.failure is None, format_run(generate_plan(outcome.seed, engine), outcome)
+        summary.add(outcome)
+    for mark in "power lost", "process killed", "set_key done":
+        assert summary.marks.get(mark), f"{mark}: never reached, only {sorted(summary.marks)}"
+
+
 @pytest.mark.timeout(600)  # The test needs about 90 s of CPU time.
 @pytest.mark.prove
 @pytest.mark.parametrize("engine", ENGINES)
