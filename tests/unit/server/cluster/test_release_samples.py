@@ -17,11 +17,15 @@ from waypost._server.cluster.restore import restore
 
 pytestmark = pytest.mark.slow
 
+WITHOUT_APPLICATIONS = "1.0.0-09805811"
+"""The sample of the release whose registry did not yet store the records of applications."""
+
 
 @pytest.fixture(params=sorted(path.name for path in SAMPLES.glob("*.zip")))
 def sample(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    shutil.unpack_archive(SAMPLES / request.param, tmp_path)
-    return tmp_path
+    folder = tmp_path / Path(request.param).stem
+    shutil.unpack_archive(SAMPLES / request.param, folder)
+    return folder
 
 
 async def check_lasting_state(server: LocalServer, part: str) -> None:
@@ -34,7 +38,6 @@ async def check_lasting_state(server: LocalServer, part: str) -> None:
     assert catalog.declarations.services[part].min_instances == 2
     assert catalog.declarations.workers[f"{part}-mail"].min_instances == 2
     assert [run.exit_code for run in catalog.declarations.runs[f"{part}-report"]] == [3]
-    assert catalog.applications[part].record.deploy == 1
     assert part in catalog.identities.rules
     assert (pair := catalog.keys.find(f"/{part}")) is not None
     assert pair.value == b"value"
@@ -47,7 +50,7 @@ async def check_lasting_state(server: LocalServer, part: str) -> None:
 
 
 def test_current_version_has_a_sample() -> None:
-    assert (SAMPLES / f"{waypost.__version__}.zip").exists()
+    assert list(SAMPLES.glob(f"{waypost.__version__}*.zip"))
 
 
 def test_replayed_log_gives_the_state_of_the_backup(sample: Path) -> None:
@@ -72,3 +75,5 @@ async def test_node_serves_the_sample_years_later(
     async with running_server(NodeConfig(data_dir=str(sample / directory))) as server:
         for part in PARTS:
             await check_lasting_state(server, part)
+            if sample.name != WITHOUT_APPLICATIONS:
+                assert server.node.catalog.applications[part].record.deploy == 1
