@@ -85,6 +85,12 @@ def command(commit: str) -> list[str]:
     return [python(commit), "-P", "-m", "waypost"]
 
 
+def cluster_version(commit: str) -> int:
+    """Return the highest cluster version that a release supports."""
+    source = "from waypost._protocol.versions import NEWEST; print(NEWEST)"
+    return int(subprocess.check_output([python(commit), "-P", "-c", source]))
+
+
 def environment(commit: str) -> dict[str, str]:
     """Return the variables with which the current interpreter imports a release."""
     paths = [str(installed(commit)), *filter(None, [os.environ.get("PYTHONPATH")])]

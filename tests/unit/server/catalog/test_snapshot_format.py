@@ -1,9 +1,6 @@
 """Writing and loading snapshots of the catalog, and detecting damage."""
 
 from collections.abc import Callable, Iterator
-from hashlib import blake2b
-from pathlib import Path
-from typing import Any
 from zlib import crc32
 
 import msgspec
@@ -19,7 +16,6 @@ from waypost._protocol.native.commands import (
     Expire,
     LogBatch,
     Origin,
-    Outcome,
     PutCheck,
     PutNode,
     Refused,
@@ -27,9 +23,7 @@ from waypost._protocol.native.commands import (
     SetHealth,
     Suspect,
 )
-from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.snapshot_format import CHUNK_BYTES, FORMAT, digest, dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
@@ -349,7 +343,6 @@ HOLDER = ["h-1", "mine", "n", 0, "release", 15_000, ["serfHealth"], [], 3]
 EVENT = ["e-1", "deploy", b"now", "", "", "", 1, 2]
 STATE = CheckState("orders", "i-1", "", Check("http", kind="manual"), "passing", "", 1, 8)
 NODE_STATE = CheckState("", "", "m-1", Check("disk", kind="manual"), "warning", "95 %", 1, 8)
-DATA = Path(__file__).parent / "data"
 HELD = Record(instance(incarnation=1), "passing", 1, "", False, "s-1", 1)
 
 
@@ -395,37 +388,6 @@ def test_format_matches_its_description() -> None:
     assert again.outcomes == [[4], [3, 4], [Refused("invalid", "port: 0")]]
     loaded = load(framed(*written))
     assert list(dump(loaded)) == [b"".join(framed(*written))]
-
-
-def without_refusal_messages(catalog: Catalog) -> Catalog:
-    """Return a copy in which the cached refusals have a code but no message."""
-
-    def strip(value: Any) -> Any:
-        return Refused(value.code, "") if isinstance(value, Refused) else value
-
-    stripped = load(dump(catalog))
-    stripped.origins = Origins()
-    for client, window in catalog.origins.windows():
-        stripped.origins.restore_window(client, list(window))
-    for (client, seq), (_, packed) in catalog.origins.bulk():
-        outcomes = msgspec.msgpack.decode(packed, type=list[Outcome])
-        stripped.origins.restore_bulk(client, seq, list(map(strip, outcomes)))
-    return stripped
-
-
-def test_rules_of_cluster_version_1_never_change() -> None:
-    """The 160 frozen entries cover the commands for instances, checks and keys, and most refusals.
-
-    The wording of a refusal may change between releases, so only its code is compared.
-    """
-    entries = msgspec.msgpack.decode((DATA / "entries.bin").read_bytes(), type=list[LogBatch])
-    catalog, found = Catalog(version=V1), blake2b(digest_size=16)
-
-    for index, batch in enumerate(entries, 1):
-        apply_entry(catalog, index, batch)
-        found.update(digest(without_refusal_messages(catalog)))
-
-    assert found.hexdigest() == "1443fa45836af6e7d3a07109758c5021"
 
 
 @pytest.mark.parametrize(

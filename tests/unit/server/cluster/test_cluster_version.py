@@ -7,8 +7,10 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.next_release import NEXT_VERSION, support_next_version
-from tests.support.nodes import running_server
+from tests.support.nodes import running_server, secured_config
+from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
+from waypost._client.admin import read_application
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.native.commands import (
     FireEvent,
@@ -101,6 +103,13 @@ async def test_new_command_is_rejected_until_the_version_is_raised(
 
         await server.registry.admin.cluster(ClusterRequest("upgrade"))
         await server.registry.write([EVENT])
+
+
+async def test_application_state_has_the_cluster_version(config: NodeConfig) -> None:
+    async with running_server(secured_config(Path(config.data_dir))) as server:
+        state = await read_application(connection_string_for(server), "shop")
+
+    assert state.cluster_version == NEWEST
 
 
 async def test_version_is_not_raised_while_a_member_is_down(

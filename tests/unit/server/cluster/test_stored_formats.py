@@ -110,7 +110,7 @@ async def test_newer_directory_is_rejected(directory: Path) -> None:
 async def test_embedded_node_leaves_unreleased_directory_unchanged(unreleased: Path) -> None:
     before = files_in(unreleased)
 
-    with pytest.raises(CorruptData, match=UNRELEASED):
+    with pytest.raises(CorruptData, match=f"{UNRELEASED}.*'waypost export'.*'waypost sync'"):
         await open_and_write(unreleased)
 
     assert files_in(unreleased) == before
