@@ -33,6 +33,10 @@ _STYLES: Final[dict[PlacementState, str]] = {
     "failed": "red",
     "lost": "red",
 }
+_FIRST_DEPLOY: Final = (
+    "An application appears with its next 'waypost deploy', also if an earlier build of Waypost "
+    "has deployed it."
+)
 _AGE_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000}
 
 
@@ -42,9 +46,10 @@ _AGE_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000}
 async def ps(registry: "waypost.Registry", application: str) -> None:
     """Show the deployed programs of APPLICATION, or of all applications, by machine.
 
-    Each row compares what 'waypost deploy' has recorded with what runs. The folder and the build of
-    Waypost are those of the version that should run. The age is the time since a replica last
-    started or changed its health. A job that is not running shows its latest run.
+    Each row compares what 'waypost deploy' has recorded with what runs. The folder is that of the
+    version that should run, and the build is the Waypost with which it starts next. The age is the
+    time since a replica last started or changed its health. A job that is not running shows its
+    latest run.
 
     The command needs a viewer's or an admin's token, and no SSH.
     """
@@ -60,7 +65,7 @@ async def ps(registry: "waypost.Registry", application: str) -> None:
     if listed.is_cut_off:
         output.print_warning("This node is cut off from its cluster, so its view may be outdated.")
     if not listed.applications:
-        output.echo("No application is deployed. Run 'waypost deploy'.")
+        output.echo(f"The registry has no record of an application. {_FIRST_DEPLOY}")
     for number, health in enumerate(listed.applications):
         if number:
             output.echo("")
@@ -70,7 +75,10 @@ async def ps(registry: "waypost.Registry", application: str) -> None:
 def _only(name: str, found: ApplicationList) -> ApplicationList:
     chosen = [health for health in found.applications if health.name == name]
     if not chosen:
-        raise Invalid(f"No application {name!r} is deployed. Run 'waypost ps' to see all.")
+        raise Invalid(
+            f"The registry has no record of {name!r}. Run 'waypost ps' to see all applications. "
+            f"{_FIRST_DEPLOY}"
+        )
     return ApplicationList(chosen, found.is_cut_off)
 
 

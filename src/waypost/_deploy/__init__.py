@@ -11,6 +11,9 @@ each program, whose versions ``versioning`` names, and ``schedule`` decides when
 ``placements`` and ``record_limits``. ``trials`` watches the new versions, ``health_checks`` the
 accepted ones, and ``withdrawal`` ends a deploy that has failed.
 
+``adoption`` and ``migration`` take over an application that has no record yet, because an early
+build has deployed it.
+
 On a machine, ``survey`` reads and checks the release folder, and ``manifests`` notices when its
 files change. ``installation`` manages the ``units`` through ``systemctl`` and ``systemd_host``,
 divided into ``trial_units``, ``accepted_programs`` and ``leftovers``. These use ``unit_files``,

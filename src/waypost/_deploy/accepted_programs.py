@@ -15,12 +15,19 @@ version needs neither a confirmation nor its release folder.
 from collections.abc import Collection
 from pathlib import Path
 
-from waypost._deploy import units
+from msgspec.structs import replace
+
+from waypost._deploy import migration, units
+from waypost._deploy import systemd_host as host
+from waypost._deploy.locks import machine_lock
 from waypost._deploy.messages import AcceptedVersion
+from waypost._deploy.replica_settings import ReplicaSettings
 from waypost._deploy.state import MachineState
 from waypost._deploy.survey import ReleaseFolder
 from waypost._deploy.systemctl import states_of, systemctl
 from waypost._deploy.unit_files import UnitFiles
+from waypost._deploy.unit_stopper import tell
+from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation
 
 
@@ -34,6 +41,7 @@ class AcceptedPrograms:
         root: Path,
         files: UnitFiles,
         state: MachineState,
+        settings: ReplicaSettings,
     ) -> None:
         self._release = release
         self._source = release.source
@@ -41,6 +49,7 @@ class AcceptedPrograms:
         self._root = root
         self._files = files
         self._state = state
+        self._settings = settings
 
     # Reading
 
@@ -89,6 +98,37 @@ class AcceptedPrograms:
         return {name: accepted for name, accepted in self.versions().items() if name in undamaged}
 
     # Changing
+
+    def write_target(self, name: str, accepted: AcceptedVersion) -> None:
+        text = units.target_text(self._source, name, accepted, self._release.namespace)
+        host.write_file(self._files.directory / self._files.target(name), text)
+
+    def rewrite_units(self, name: str) -> None:
+        """Write the units of a version that stays as this build would, for their next start."""
+        accepted = self.versions()[name]
+        marks = self._files.marks()
+        unit_names = units.replica_names(
+            self._files.account(name), accepted.version, accepted.replicas
+        )
+
+        has_format_1 = not accepted.build
+        if has_format_1:
+            mark = marks.get(unit_names[0])
+            if mark and migration.ignores_its_port(self._release.programs[name], mark):
+                tell(
+                    f"{self._machine}: {name} does not listen on $PORT, so its units keep the "
+                    "earlier build of Waypost. Add its port to its table, as in port = 5432."
+                )
+                return
+            self._settings.save_files(name, accepted.version)  # They may have a key that is gone.
+
+        with machine_lock(self._root):  # A unit whose file was deleted gets new ports.
+            for number, unit in enumerate(unit_names, 1):
+                own_ports = marks[unit].ports if unit in marks else ()
+                spec = self._settings.unit_spec(name, accepted, unit, number, own_ports)
+                self._state.store_owner(spec.mark)
+                self._settings.write_permanent_unit(unit, spec)
+        self.write_target(name, replace(accepted, build=exact_version()))
 
     def confirm(self, name: str, accepted: AcceptedVersion, deploy: int) -> None:
         """Write a version's confirmation with a deploy's number, and create its data folder."""

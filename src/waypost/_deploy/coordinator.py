@@ -17,7 +17,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from waypost._deploy import safeguards
+from waypost._deploy import adoption, safeguards
 from waypost._deploy.absent_machines import check_absent_machines
 from waypost._deploy.context import Clock, DeployContext
 from waypost._deploy.fleet import Fleet, survey_fleet
@@ -80,6 +80,7 @@ class Deploy:
             machines, folder, holder, options.environment, is_removal=options.is_removal
         )
         record, stored_number = _read_newest_record(fleet)
+        record = adoption.adopted(record, fleet, options.without)
         plan = _make_checked_plan(fleet, record, options)
         self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
         stopping = check_absent_machines(fleet, plan.record, options.without, reporter, clock)
@@ -185,6 +186,7 @@ class Deploy:
                 staying=tuple(
                     step.name for step in self._plan.steps if name in step.running_old_version
                 ),
+                kept=tuple(step.name for step in self._plan.steps if step.keeps_version(name)),
                 folders=tuple(release.folder for release in releases),
             )
             for program, cause in machine.begin(beginning).items():

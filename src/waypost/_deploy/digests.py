@@ -2,6 +2,8 @@
 
 The hash is part of the program's version, and a new version restarts the program. If this module
 ever encoded a definition differently, every program would therefore restart at its next deploy.
+A new key of a table must stay out of the hash until a user sets it. The tests compare the hashes
+with those of every earlier release.
 """
 
 import hashlib
@@ -20,6 +22,18 @@ _HASHED_BYTES_MAX: Final = 1 << 20
 """The size above which a file in a command is data, rather than a script or a configuration."""
 _NOT_HASHED: Final = "machines", "replicas", "after", "only", "min_instances"
 """The keys whose change needs no restart."""
+_FORMAT_1_KEYS: Final = "command", "directory", "env", "upstreams", "calls", "data"
+_FORMAT_1_SERVICE_KEYS: Final = (
+    *_FORMAT_1_KEYS, "port", "allow_host", "upstream_ca", "access_log", "mtls", "mtls_port", "open",
+    "linger", "stop_signal", "drain", "load_from", "no_patch", "host", "ready_port", "id", "weight",
+    "tag", "meta", "zone", "version", "ttl", "check", "check_interval", "check_timeout",
+)  # fmt: skip
+"""The hashed keys of a service in format 1, whose order was part of the hash."""
+_FORMAT_1_CALLER_KEYS: Final = (
+    *_FORMAT_1_KEYS, "version", "zone", "allow_host", "upstream_ca", "access_log", "no_patch",
+    "stop_signal", "drain", "schedule",
+)  # fmt: skip
+"""The same for a worker or a job."""
 _BUILD_FOLDERS: Final = frozenset({".venv", "node_modules"})
 """The folders whose files differ between the machines, because each machine builds them."""
 
@@ -29,7 +43,30 @@ def digest_of(program: LocalProgram, folder: Path, all_programs: Mapping[str, Fi
     table = _hashed_table(program, all_programs)
     used = variables_in(table)
     secrets = {name: value for name, value in program.from_env_file.items() if name in used}
+    return _digest(program, folder, table, secrets)
 
+
+def earlier_digests_of(program: LocalProgram, folder: Path) -> tuple[str, ...]:
+    """Return the hashes that format 1 may have given to a definition, so that it keeps its name."""
+    keys = _FORMAT_1_SERVICE_KEYS if program.kind == "service" else _FORMAT_1_CALLER_KEYS
+    table = _hashed_table(program, {})
+    has_later_key = not table.keys() <= set(keys)
+    if has_later_key:
+        return ()
+
+    # Format 1 also accepted "mtls = true" in this table, which users have had to move.
+    spellings = [table, table | {"mtls": True}] if "mtls" in program.options else [table]
+
+    digests = list[str]()
+    for spelling in spellings:
+        ordered = {key: spelling[key] for key in keys if key in spelling}
+        digests.append(_digest(program, folder, ordered, program.from_env_file))
+    return tuple(digests)
+
+
+def _digest(
+    program: LocalProgram, folder: Path, table: dict[str, object], secrets: Mapping[str, str]
+) -> str:
     definition = (
         program.options.get("version") or str(folder),
         table,
@@ -50,7 +87,7 @@ def _hashed_table(
         if key not in _NOT_HASHED and value is not msgspec.UNSET:
             table[key] = value
 
-    # Earlier builds of Waypost lacked these keys, and their versions must keep the same hash.
+    # These keys came later than the hash, and have no default that marks them as unset.
     for key in "volumes", "temporary":
         if not table[key]:
             del table[key]

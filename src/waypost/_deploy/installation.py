@@ -18,11 +18,12 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from waypost._deploy import conflicts, env_files, units
+from waypost._deploy import conflicts, env_files, migration, units
 from waypost._deploy import systemd_host as host
 from waypost._deploy.accepted_programs import AcceptedPrograms
 from waypost._deploy.leftovers import Leftovers
-from waypost._deploy.messages import AcceptedVersion, Beginning, LocalSpec
+from waypost._deploy.messages import AcceptedVersion, Beginning, Inheritance, LocalSpec
+from waypost._deploy.replica_settings import ReplicaSettings
 from waypost._deploy.state import MachineState
 from waypost._deploy.survey import ReleaseFolder, local_spec_of
 from waypost._deploy.systemctl import states_of, systemctl
@@ -59,9 +60,10 @@ class Installation:
         self._volumes = Volumes(release, root)
         self._stopper = UnitStopper(self.files, machine, root)
 
-        self.accepted = AcceptedPrograms(release, machine, root, self.files, self.state)
+        settings = ReplicaSettings(release, machine, self.files, self.state, self._volumes)
+        self.accepted = AcceptedPrograms(release, machine, root, self.files, self.state, settings)
         self.trials = TrialUnits(
-            release, machine, root, self.files, self.state, self._volumes, self._stopper
+            release, root, self.files, self.state, settings, self._volumes, self._stopper
         )
         self.leftovers = Leftovers(
             self.files, self._stopper, self.state, self._volumes, self.trials.unit_names
@@ -81,6 +83,10 @@ class Installation:
         """Raise an error if a program would take a name or a port that is not its own."""
         conflicts.check_programs(self._release, self.files)
         self._volumes.check()
+
+    def inheritance(self) -> Inheritance:
+        """Return what this machine remembers of the deploys that wrote no record."""
+        return self.state.inheritance() or migration.read_inheritance(self.files, self.state)
 
     def local_spec(self, name: str) -> LocalSpec:
         """Return a program's settings, with the state of its user and its folders here."""
@@ -103,7 +109,7 @@ class Installation:
         self._deploy = beginning.deploy
         self._revision = beginning.revision
 
-        self.state.create(version_key)
+        self.state.create(version_key, self.inheritance())
         self._update_manifests(beginning)
         env_files.make_private(self._release.path, environment_of(self._source))
         self._create_users()
@@ -112,7 +118,9 @@ class Installation:
         with_data = {name for name, version in self.accepted.versions().items() if version.has_data}
         self._leaving_with_data = with_data.difference(self._release.programs)
 
-        self.leftovers.remove(program=None)
+        for name in beginning.kept:
+            self.accepted.rewrite_units(name)
+        self.leftovers.remove(program=None)  # This also makes systemd read the rewritten units.
 
         versions = self.accepted.versions()
         for name in beginning.staying:
@@ -154,10 +162,8 @@ class Installation:
         host.run("sync", "--file-system", version.folder)
         self.accepted.confirm(name, version, self._deploy)
 
-        target = self.files.target(name)
-        self.files.enable(target)
-        target_text = units.target_text(self._source, name, version, self._release.namespace)
-        host.write_file(self.files.directory / target, target_text)
+        self.files.enable(self.files.target(name))
+        self.accepted.write_target(name, version)
         self.trials.end_as_accepted(name)
 
         self._stopper.begin_stop(self.leftovers.prepare_removal(name))

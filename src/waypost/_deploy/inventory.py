@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._deploy import units
 from waypost._deploy.state import stored_owners
@@ -25,6 +26,8 @@ class DeployedProgram(msgspec.Struct, frozen=True):
     name: str
     version: str = ""
     """The accepted version, or "" if the program was removed or has never been accepted."""
+    build: str = ""
+    """The ``build`` of the accepted version."""
 
     @property
     def account(self) -> str:
@@ -105,8 +108,10 @@ def programs_on(root: Path) -> list[DeployedProgram]:
     # names the version and therefore replaces the earlier entry.
     programs = dict[str, DeployedProgram]()
     for mark in *stored_owners(root), *_marks_of_targets(root):
-        version = mark.accepted.version if mark.accepted else ""
-        programs[mark.account] = DeployedProgram(mark.source, mark.namespace, mark.program, version)
+        program = DeployedProgram(mark.source, mark.namespace, mark.program)
+        if mark.accepted:
+            program = replace(program, version=mark.accepted.version, build=mark.accepted.build)
+        programs[mark.account] = program
     return list(programs.values())
 
 

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from waypost._client import machine_tokens
-from waypost._deploy import systemd_host, unit_health
+from waypost._deploy import migration, systemd_host, unit_health
 from waypost._deploy.installation import Installation
 from waypost._deploy.locks import ApplicationLock
 from waypost._deploy.messages import (
@@ -103,6 +103,7 @@ class Machine:
         """Check and describe the machine, and find out how it can access the registry."""
         release = self._release
         installation = self._installation
+        inheritance = installation.inheritance()
         installation.check()
         self._server = self._find_server()
         access = self._check_access()
@@ -121,6 +122,8 @@ class Machine:
             unrecorded_runs=installation.leftovers.unrecorded_runs(),
             token_holder=access.token_holder,
             namespace=release.namespace,
+            inheritance=inheritance,
+            is_folder_old=migration.predates(release.path, inheritance),
         )
         if not access.is_admin:
             return survey

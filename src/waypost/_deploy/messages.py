@@ -17,6 +17,7 @@ A deploy exchanges these values, in this order:
 5. The first machine applies the file to the registry, and returns the ``Outcome``.
 """
 
+import re
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -36,6 +37,8 @@ TEXT_CHARS_MAX: Final = 256
 
 The record forgets its oldest releases when it grows too large, which huge texts could provoke.
 """
+_LABEL_CHARS_MAX: Final = 48
+"""Fits a full hash of Git, and keeps the names of units and instances below their limits."""
 
 _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 _Replicas = Annotated[int, msgspec.Meta(ge=1, le=MACHINE_REPLICAS_MAX)]
@@ -55,7 +58,7 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     revision: int = 0
     """The revision that the folder had."""
     build: _Text = ""
-    """The build of Waypost that the units run."""
+    """The build of Waypost with which the units start, or "" if they have format 1."""
     job_key: str = ""
     """What a one-time job has run for, such as "version 3" or a folder. It runs once per key."""
 
@@ -102,6 +105,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the table sets ``version``, so that a new folder alone does not restart it."""
     digest: str
     """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
+    earlier_digests: tuple[str, ...] = ()
+    """The hashes that format 1 may have computed for the same definition."""
     replicas: _Replicas
     stop_s: float
     """How long a replica may take to stop."""
@@ -122,6 +127,25 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
     missing_volumes: tuple[str, ...] = ()
     """The program's volumes that have no folder here."""
+
+
+class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
+    """What a machine remembers of the deploys of format 1, which wrote no record."""
+
+    versions: dict[str, tuple[_Text, ...]] = {}
+    """The versions that the machine has accepted, by program."""
+    job_keys: dict[str, tuple[_Text, ...]] = {}
+    """The keys for which each one-time job has certainly succeeded here."""
+    releases: tuple[_Text, ...] = ()
+    """The accepted folders, in the order of their first acceptance."""
+    running: tuple[_Text, ...] = ()
+    """The folders from which the programs without a ``version`` ran at the end."""
+    machines: dict[str, tuple[_Text, ...]] = {}
+    """All machines of each program, apart from the one-time jobs."""
+    rejections: dict[str, tuple[_Text, ...]] = {}
+    """The rejected versions of each service."""
+    ended_ns: int = 0
+    """The Unix time of the last acceptance, or 0 if it is unknown."""
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):
@@ -154,6 +178,9 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
+    inheritance: Inheritance = Inheritance()
+    is_folder_old: bool = False
+    """Whether the release folder may be older than the last deploy of format 1."""
 
     # The remaining fields are empty unless the machine has an admin's access to the registry.
     version_key: str = msgspec.field(default="", name="key")
@@ -177,6 +204,8 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
     """The revision of the release folder."""
     staying: tuple[str, ...] = msgspec.field(name="confirmed")
     """The accepted programs that should keep running here, and which the machine confirms."""
+    kept: tuple[str, ...]
+    """The accepted programs whose version this deploy does not change here."""
     folders: tuple[str, ...]
     """The releases that the record remembers, with the latest accepted one last."""
 
@@ -215,3 +244,18 @@ class Outcome(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     unenforced: str = ""
     """The reason why mutual TLS is not enforced as the file demands, or ""."""
+
+
+def label_of(name: str) -> str:
+    """Return how the versions begin for a table's ``version``, or for the name of a folder."""
+    return re.sub(r"[^\w.-]", "_", name, flags=re.ASCII)[:_LABEL_CHARS_MAX]
+
+
+def label_in(version: str) -> str:
+    """Return a version without its hash."""
+    return version.rpartition("-")[0]
+
+
+def job_key_of(version: str, folder: str) -> str:
+    """Return what a one-time job runs once for. ``version`` is "" if its table has none."""
+    return f"version {version}" if version else folder

@@ -64,8 +64,14 @@ def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: 
     """Return the command that starts a transient unit with the settings of a program.
 
     Raises:
-        Rejected: The accepted version's unit or its release folder is gone.
+        Rejected: The accepted version's unit has format 1, or it or its release folder is gone.
     """
+    if not program.build:
+        raise Rejected(
+            f"An earlier build of Waypost has deployed {program.title}, and cannot run a command. "
+            "Deploy the current release again, which restarts nothing."
+        )
+
     [replica] = units.replica_names(program.account, program.version, 1)
     # systemd expands "%n" to the unit's name only in a file, so do that here.
     text = _unit_text(root, program, replica).replace("%n", unit)

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from waypost._deploy import data_checks, restarts, versioning
 from waypost._deploy.fleet import Fleet
-from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec
+from waypost._deploy.messages import AcceptedVersion, LocalSpec, ProgramSpec, job_key_of
 from waypost._deploy.record import (
     Attempt,
     attempt_of,
@@ -171,7 +171,9 @@ class _Planner:
         """Return a step that only removes a program from the machines that it leaves."""
         old = dict[str, AcceptedVersion]()
         superseded = list[str]()
+        inherited = set[str]()
         for machine, survey in self._fleet.surveys.items():
+            inherited.update(survey.inheritance.versions.get(name, ()))
             if name in survey.accepted:
                 old[machine] = survey.accepted[name]
                 if is_superseded(self.record, machine, survey, name):
@@ -194,6 +196,7 @@ class _Planner:
             leaving=leaving,
             versions={},
             batches=[],
+            inherited=frozenset(inherited),
         )
 
     def _with_versions(self, step: Step) -> Step:
@@ -204,7 +207,7 @@ class _Planner:
         """
         recorded = self.record.programs.get(step.name)
         relocations = recorded.relocations if recorded else 0
-        versions = self._versions_of(step.name, relocations)
+        versions = self._versions_of(step, relocations)
 
         damaged_folders = set[str]()
         for machine, accepted in step.old.items():
@@ -223,18 +226,22 @@ class _Planner:
 
         if damaged_folders:
             relocations += 1
-        return step._replace(
-            versions=self._versions_of(step.name, relocations), relocations=relocations
-        )
+        return step._replace(versions=self._versions_of(step, relocations), relocations=relocations)
 
-    def _versions_of(self, name: str, relocations: int) -> dict[str, str]:
+    def _versions_of(self, step: Step, relocations: int) -> dict[str, str]:
         """Return the name of a program's version on each of its machines."""
         key = self._fleet.lead_survey.version_key
         revision = self._attempt.release.revision
-        return {
-            machine: versioning.version_name(local, key, revision=revision, relocations=relocations)
-            for machine, local in self._local_specs(name).items()
-        }
+        accepted = versioning.known_versions(step, self.record)
+        rejected = self.record.rejections.get(step.name, ())
+        known = {restarts.original_of(version) for version in (*accepted, *rejected)}
+
+        versions = dict[str, str]()
+        for machine, local in self._local_specs(step.name).items():
+            versions[machine] = versioning.version_name(
+                local, key, known, revision=revision, relocations=relocations
+            )
+        return versions
 
     def _warn_about_restart(self, step: Step) -> None:
         if step.old and not step.is_restart:
@@ -310,7 +317,7 @@ class _Planner:
         machine needs its own run.
         """
         assert step.spec is not None
-        key = f"version {step.spec.version}" if step.spec.version else self._attempt.release.folder
+        key = job_key_of(step.spec.version or "", self._attempt.release.folder)
         self._adopt_successes(step, key)
 
         succeeded_on = self.record.successes.get(step.name, {}).get(key, ())

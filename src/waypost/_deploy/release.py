@@ -278,7 +278,7 @@ class Releaser:
 
         Nothing happens unless this release wants exactly that version there.
         """
-        if machine in step.superseded and step.old[machine].version == step.versions[machine]:
+        if machine in step.superseded and step.keeps_version(machine):
             self._fleet.machines[machine].resume([step.name])
             self._writer.accept(step, machine, step.old[machine])
 

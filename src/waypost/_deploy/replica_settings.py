@@ -6,14 +6,14 @@ the release folder has no effect.
 """
 
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from waypost._application import program_checks
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.variables import env_file_text
-from waypost._deploy import env_files
+from waypost._deploy import env_files, units
 from waypost._deploy import systemd_host as host
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.state import MachineState
@@ -54,7 +54,30 @@ class ReplicaSettings:
         )
         host.write_file(self._state.saved_file(name, version, "env"), env_text, 0o640, account)
 
-    def unit_spec(self, name: str, described: AcceptedVersion, unit: str, number: int) -> UnitSpec:
+    def write_permanent_unit(self, unit: str, spec: UnitSpec) -> None:
+        """Write the unit of an accepted replica, and its timer if it has a schedule."""
+        mark = spec.mark
+        file = self._files.directory / unit
+        text = units.service_text(spec, is_trial=False)
+
+        if spec.kind == "job" and not spec.is_scheduled:
+            # A one-time job's unit is removed after its run, but 'waypost exec' needs its settings.
+            host.write_file(self._state.saved_file(mark.program, mark.version, "unit"), text, 0o600)
+            return
+
+        host.write_file(file, text)
+        if schedule := self._release.programs[mark.program].times:
+            timer_mark = Mark(mark.source, mark.program, mark.version, namespace=mark.namespace)
+            host.write_file(file.with_suffix(".timer"), units.timer_text(timer_mark, schedule))
+
+    def unit_spec(
+        self,
+        name: str,
+        described: AcceptedVersion,
+        unit: str,
+        number: int,
+        own_ports: Sequence[int] = (),
+    ) -> UnitSpec:
         """Return the settings of a replica's unit, choosing its ports.
 
         Args:
@@ -62,6 +85,7 @@ class ReplicaSettings:
             described: The description of the new version.
             unit: The name of the replica's unit.
             number: The replica's number, counting from 1.
+            own_ports: The ports in the replica's existing unit, which it keeps.
         """
         program = self._release.programs[name]
         folder = Path(described.folder)
@@ -75,7 +99,7 @@ class ReplicaSettings:
 
         if program.kind == "service":
             # Callers cannot learn another port while the registry is down, so the unit fixes it.
-            port = program.options.get("port") or self._free_port(ports)
+            port = program.options.get("port") or self._free_port(ports, own_ports)
             ports.append(port)
             variables["PORT"] = str(port)
             options += "--id", instance_id_of(self._machine, described.version, number)
@@ -84,7 +108,7 @@ class ReplicaSettings:
             options += "--confirmation", str(self._state.confirmation_file(name, described.version))
 
         if program.options.get("mtls_port") == 0:  # 0 stands for any free port.
-            mtls_port = self._free_port(ports)
+            mtls_port = self._free_port(ports, own_ports)
             ports.append(mtls_port)
             options += "--mtls-port", str(mtls_port)
 
@@ -139,8 +163,12 @@ class ReplicaSettings:
                 if self._release.specs[prerequisite].has_data:
                     yield self._files.target(prerequisite)
 
-    def _free_port(self, taken: Collection[int]) -> int:
-        """Return a port that is not ``taken``, not named in any unit file, and not in use."""
+    def _free_port(self, taken: Collection[int], own_ports: Sequence[int]) -> int:
+        """Return the replica's next own port, or else one that no unit and no program has."""
+        for port in own_ports:
+            if port not in taken:
+                return port
+
         used = set(taken)
         for _, mark in self._files.all_marks():
             used.update(mark.ports)

@@ -13,9 +13,13 @@ import msgspec
 
 from waypost._deploy import systemd_host
 from waypost._deploy.manifests import Manifests
+from waypost._deploy.messages import Inheritance
 from waypost._deploy.units import Mark
 from waypost._protocol.native.applications import ApplicationRecord, Confirmation
+from waypost.errors import Rejected
 
+FORMAT: Final = 3
+"""The format of a deploy's files on a machine. ``migration`` describes the earlier ones."""
 STATE_NAME: Final = "waypost-deploy"
 """The name of the directories in /var/lib, which only root can enter, and in /etc."""
 
@@ -24,34 +28,59 @@ class MachineState:
     """The files of one application, below ``root``."""
 
     def __init__(self, root: Path, source: str) -> None:
-        self._private = root / "var/lib" / STATE_NAME / source
+        self.directory = root / "var/lib" / STATE_NAME / source
+        """The folder that only root can enter."""
         self._public = root / "etc" / STATE_NAME / source
-        self.manifests = Manifests(self._private / "manifests")
+        self.manifests = Manifests(self.directory / "manifests")
 
-    def create(self, key: str) -> None:
-        """Create the directories, and store the key for the versions, if this machine has one."""
-        for directory in self._private.parent, self._private:
+    def inheritance(self) -> Inheritance | None:
+        """Return the stored inheritance, or None if the files have not been migrated yet.
+
+        Raises:
+            Rejected: The files have a later format.
+        """
+        number = int(_text_of(self.directory / "format") or 0)
+        if number > FORMAT:
+            raise Rejected(
+                f"A later Waypost has written {self.directory}, in format {number}. Install that "
+                "version again."
+            )
+        if not number:
+            return None
+
+        text = _text_of(self.directory / "inheritance.json")
+        return msgspec.json.decode(text, type=Inheritance) if text else Inheritance()
+
+    def create(self, key: str, inheritance: Inheritance) -> None:
+        """Bring the files into the current format. ``key`` is "" unless this machine has one."""
+        for directory in self.directory.parent, self.directory:
             directory.mkdir(0o700, exist_ok=True)
         for directory in self._public.parent, self._public:
             directory.mkdir(0o755, exist_ok=True)
 
         if key:
-            systemd_host.write_file(self._private / "key", key, 0o600)
+            systemd_host.write_file(self.directory / "key", key, 0o600)
+
+        if self.inheritance() is None:
+            if inheritance.versions or inheritance.machines or inheritance.rejections:
+                encoded = msgspec.json.encode(inheritance)
+                systemd_host.write_file(self.directory / "inheritance.json", encoded, 0o600)
+            systemd_host.write_file(self.directory / "format", f"{FORMAT}\n", 0o600)
 
     def key(self) -> str:
         """Return the secret key from which versions are derived, or "" if none is stored."""
-        return _text_of(self._private / "key")
+        return _text_of(self.directory / "key")
 
     def record_copy(self) -> ApplicationRecord | None:
         """Return this machine's copy of the application's record in the registry, if it has one."""
-        text = _text_of(self._private / "record.json")
+        text = _text_of(self.directory / "record.json")
         return msgspec.json.decode(text, type=ApplicationRecord) if text else None
 
     def store_copy(self, record: ApplicationRecord) -> None:
-        systemd_host.write_file(self._private / "record.json", msgspec.json.encode(record), 0o600)
+        systemd_host.write_file(self.directory / "record.json", msgspec.json.encode(record), 0o600)
 
     def token_file(self, program: str) -> Path:
-        return self._private / f"{program}.token"
+        return self.directory / f"{program}.token"
 
     def token(self, program: str) -> str:
         return _text_of(self.token_file(program)).removeprefix("WAYPOST=").strip()
@@ -60,19 +89,19 @@ class MachineState:
         systemd_host.write_file(self.token_file(program), f"WAYPOST={connection_string}\n", 0o600)
 
     def delete_tokens(self) -> None:
-        for file in self._private.glob("*.token"):
+        for file in self.directory.glob("*.token"):
             file.unlink()
 
     def store_owner(self, mark: Mark) -> None:
         """Record which application a program belongs to, because its log outlives its units."""
         owner = Mark(mark.source, mark.program, namespace=mark.namespace)
         systemd_host.write_file(
-            self._private / f"{mark.program}.owner", msgspec.json.encode(owner), 0o600
+            self.directory / f"{mark.program}.owner", msgspec.json.encode(owner), 0o600
         )
 
     def saved_file(self, program: str, version: str, suffix: str) -> Path:
         """Return the path of a version's copy of services.toml, of .env or of a job's unit."""
-        return self._private / f"{program}@{version}.{suffix}"
+        return self.directory / f"{program}@{version}.{suffix}"
 
     def confirmation_file(self, program: str, version: str) -> Path:
         return self._public / f"{program}@{version}.json"
@@ -88,7 +117,7 @@ class MachineState:
     def keep_only(self, versions: Iterable[tuple[str, str]]) -> None:
         """Delete the files of each version that is not among the (program, version) pairs."""
         stems = {f"{program}@{version}" for program, version in versions}
-        for file in *self._private.glob("*@*"), *self._public.glob("*@*"):
+        for file in *self.directory.glob("*@*"), *self._public.glob("*@*"):
             if file.stem not in stems:
                 file.unlink()
 

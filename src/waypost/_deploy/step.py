@@ -32,6 +32,8 @@ class Step(NamedTuple):
     """The version that each of its machines should have."""
     batches: list[list[str]]
     """The machines that change. Those of one batch start their replicas together."""
+    inherited: frozenset[str] = frozenset()
+    """The versions that any machine has accepted before the application had a record."""
     job_key: str = ""
     """What a one-time job runs once for: "version 3" if it sets a version, or else the folder."""
     is_canary: bool = False
@@ -64,6 +66,10 @@ class Step(NamedTuple):
     def unchanged(self) -> list[str]:
         """The machines that already have the right version."""
         return [machine for machine in self.versions if machine not in self.changing]
+
+    def keeps_version(self, machine: str) -> bool:
+        """Return True if a machine already has the wanted version, with any number of replicas."""
+        return machine in self.old and self.old[machine].version == self.versions.get(machine)
 
     @property
     def is_restart(self) -> bool:

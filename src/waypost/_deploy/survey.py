@@ -24,8 +24,8 @@ from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment, env_file_name, expanded, read_env_file
 from waypost._deploy import env_files, systemd_host, units
-from waypost._deploy.digests import digest_of
-from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec
+from waypost._deploy.digests import digest_of, earlier_digests_of
+from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec, label_of
 from waypost._protocol.native.applications import environment_of, identity_of, short_name
 from waypost.errors import Invalid, Rejected
 
@@ -34,8 +34,6 @@ _PLAIN_PATH: Final = re.compile(r"[\w/.+,=@~-]+", re.ASCII)
 """Matches a path that means the same in every setting of a unit."""
 _ACCOUNT: Final = re.compile(r"[a-z][a-z0-9_.-]{0,30}")
 """Matches a user name that both useradd and systemd accept."""
-_LABEL_CHARS_MAX: Final = 48
-"""Fits a full hash of Git, and keeps the names of units and instances below their limits."""
 
 
 class ReleaseFolder(NamedTuple):
@@ -172,9 +170,10 @@ def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -
     label = program.options.get("version") or release.path.name
 
     return LocalSpec(
-        label=re.sub(r"[^\w.-]", "_", label, flags=re.ASCII)[:_LABEL_CHARS_MAX],
+        label=label_of(label),
         is_pinned="version" in program.options,
         digest=digest_of(program, release.path, release.configuration.programs),
+        earlier_digests=earlier_digests_of(program, release.path),
         replicas=program.replicas,
         stop_s=program.stop_s,
         stops_first=stops_first(program),

@@ -26,7 +26,7 @@ from waypost._deploy.survey import ReleaseFolder, stops_first
 from waypost._deploy.systemctl import reload_units, states_of, systemctl
 from waypost._deploy.unit_files import UnitFiles
 from waypost._deploy.unit_stopper import UnitStopper
-from waypost._deploy.units import Mark, UnitSpec
+from waypost._deploy.units import UnitSpec
 from waypost._deploy.volumes import Volumes
 from waypost._protocol.exact_version import exact_version
 
@@ -64,10 +64,10 @@ class TrialUnits:
     def __init__(
         self,
         release: ReleaseFolder,
-        machine: str,
         root: Path,
         files: UnitFiles,
         state: MachineState,
+        settings: ReplicaSettings,
         volumes: Volumes,
         stopper: UnitStopper,
     ) -> None:
@@ -77,7 +77,7 @@ class TrialUnits:
         self._state = state
         self._volumes = volumes
         self._stopper = stopper
-        self._settings = ReplicaSettings(release, machine, files, state, volumes)
+        self._settings = settings
 
         self._trials = dict[str, _Candidate]()
         """The trials that are going on, by program."""
@@ -234,27 +234,11 @@ class TrialUnits:
     # Ending a trial
 
     def write_permanent_units(self, name: str) -> AcceptedVersion:
-        """Give a trial's unit files their final form, and return the version's description.
-
-        A scheduled job also gets its timers.
-        """
+        """Give a trial's unit files their final form, and return the version's description."""
         candidate = self._trials[name]
-        described = candidate.described
-        release = self._release
-        schedule = release.programs[name].times
-
         for unit, spec in candidate.units.items():
-            file = self._files.directory / unit
-            host.write_file(file, units.service_text(spec, is_trial=False))
-            if described.runs_once:
-                # A one-time job's unit will be removed, but 'waypost exec' needs its settings.
-                copy = self._state.saved_file(name, described.version, "unit")
-                host.write_file(copy, file.read_bytes(), 0o600)
-            if schedule:
-                mark = Mark(release.source, name, described.version, namespace=release.namespace)
-                timer = units.timer_text(mark, schedule)
-                host.write_file(file.with_suffix(".timer"), timer)
-        return described
+            self._settings.write_permanent_unit(unit, spec)
+        return candidate.described
 
     def end_as_accepted(self, name: str) -> None:
         """End a program's trial, and remember its units for ``crash_since_acceptance``."""

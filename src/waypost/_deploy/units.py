@@ -126,13 +126,19 @@ def booted_units(account: str, accepted: AcceptedVersion) -> list[str]:
 
 def mark_in(text: str) -> Mark | None:
     """Return the owner of a unit, or None if it is not from this command."""
+    mark_text = mark_text_in(text)
+    return msgspec.json.decode(mark_text, type=Mark) if mark_text else None
+
+
+def mark_text_in(text: str) -> str:
+    """Return the JSON of a unit's mark, or "" if the unit is not from this command."""
     if not text.startswith(_HEADER):
-        return None
+        return ""
 
     for line in text.splitlines():
         if line.startswith(_MARK):
-            return msgspec.json.decode(line.removeprefix(_MARK), type=Mark)
-    return None
+            return line.removeprefix(_MARK)
+    return ""
 
 
 def service_text(spec: UnitSpec, *, is_trial: bool, rivals: Sequence[str] = ()) -> str:

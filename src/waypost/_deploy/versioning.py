@@ -12,6 +12,7 @@ may have built its own. Changed code is noticed in one of two ways:
 """
 
 import hmac
+from collections.abc import Collection
 
 from waypost._deploy import restarts
 from waypost._deploy.messages import LocalSpec
@@ -19,14 +20,29 @@ from waypost._deploy.step import Step
 from waypost._protocol.native.applications import VERSION_DIGITS, ApplicationRecord
 
 
-def version_name(local: LocalSpec, key: str, *, revision: int, relocations: int) -> str:
+def version_name(
+    local: LocalSpec, key: str, known: Collection[str], *, revision: int, relocations: int
+) -> str:
     """Return the name of a program's version on one machine, without a restart number.
 
-    The secret ``key`` keeps the hash from revealing the secrets in the program's definition.
+    The secret ``key`` keeps the hash from revealing the secrets in the program's definition. If
+    format 1 has given the definition one of the ``known`` names, it keeps that.
     """
     counter = relocations if local.is_pinned else revision
-    digest = hmac.digest(key.encode(), f"{local.digest} {counter}".encode(), "sha256")
-    version = f"{local.label}-{digest.hex()[:VERSION_DIGITS]}"
+    name = _name(local.label, key, f"{local.digest} {counter}")
+    if counter or name in known:
+        return name
+    return next((earlier for earlier in earlier_names(local, key) if earlier in known), name)
+
+
+def earlier_names(local: LocalSpec, key: str) -> list[str]:
+    """Return the names that format 1 may have given to a definition."""
+    return [_name(local.label, key, digest) for digest in local.earlier_digests]
+
+
+def _name(label: str, key: str, text: str) -> str:
+    digest = hmac.digest(key.encode(), text.encode(), "sha256")
+    version = f"{label}-{digest.hex()[:VERSION_DIGITS]}"
 
     # The user chooses the label, which may happen to end like a restart number (".restart1").
     return restarts.original_of(version)
@@ -54,6 +70,7 @@ def with_restart_numbers(step: Step, record: ApplicationRecord, *, is_restarted:
 def known_versions(step: Step, record: ApplicationRecord) -> set[str]:
     """Return the versions of a step's program that any machine has accepted, now or earlier."""
     versions = {accepted.version for accepted in step.old.values()}
+    versions.update(step.inherited)
     if recorded := record.programs.get(step.name):
         versions.update(recorded.history)
     return versions

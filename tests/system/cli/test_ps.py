@@ -73,4 +73,4 @@ def test_unknown_application_is_an_error(cli: Cli, address: str) -> None:
     result = cli.run("ps", "shpo", server=address)
 
     assert result.code != 0
-    assert "No application 'shpo' is deployed" in result.err
+    assert "no record of 'shpo'" in result.err

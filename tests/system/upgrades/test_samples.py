@@ -7,10 +7,10 @@ from tests.support.paths import ROOT, SAMPLES
 
 
 @pytest.mark.parametrize("release", releases.RELEASES, ids=releases.short)
-def test_no_sample_of_a_node_was_regenerated(release: str) -> None:
+def test_no_sample_was_regenerated(release: str) -> None:
     folder = SAMPLES.relative_to(ROOT).as_posix()
     listed = releases.git(release, "ls-tree", "-r", "--name-only", release, f"{folder}/")
-    paths = [path for path in listed.decode().splitlines() if "/deploy-" not in path]
+    paths = listed.decode().splitlines()
     paths.remove(f"{folder}/README.md")
     # A sample may have been renamed since its release.
     present = {path.read_bytes() for path in SAMPLES.rglob("*") if path.is_file()}

@@ -19,7 +19,15 @@ import pytest
 from tests.unit.deploy.host import Host
 from waypost._application import program_checks
 from waypost._client import machine_tokens
-from waypost._deploy import locks, machine, survey, systemctl, systemd_host, trial_units
+from waypost._deploy import (
+    accepted_programs,
+    locks,
+    machine,
+    survey,
+    systemctl,
+    systemd_host,
+    trial_units,
+)
 from waypost._deploy.connection import Lost
 from waypost._deploy.context import Clock
 from waypost._deploy.coordinator import Deploy, DeployOptions
@@ -268,6 +276,7 @@ class Fleet:
         self.kill_at = -1
         self.cut_at = -1
         self.unreadable = "/nothing"
+        self.build = "1.0.0"
         self.journal = ["Starting", "Traceback"]
 
         self._monkeypatch = monkeypatch
@@ -439,7 +448,8 @@ class Fleet:
                 "TOKEN_FILE": _TokenFile(self),
                 "time": clock,
             },
-            trial_units: {"exact_version": lambda: "1.0.0"},
+            trial_units: {"exact_version": lambda: self.build},
+            accepted_programs: {"exact_version": lambda: self.build},
             locks: {"time": clock},
             systemctl: {"time": clock},
             machine_tokens: {
@@ -501,6 +511,10 @@ class Fleet:
     def _write_file(
         self, path: Path, text: str | bytes, mode: int = 0o644, group: str | None = None
     ) -> None:
+        content = text if isinstance(text, bytes) else text.encode()
+        if path.exists() and path.read_bytes() == content:
+            return
+
         self._before_operation(f"write {path.name}")
-        path.write_bytes(text if isinstance(text, bytes) else text.encode())
+        path.write_bytes(content)
         self.current.permissions[self.plain(path.name)] = (mode, group)

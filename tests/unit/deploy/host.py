@@ -111,7 +111,7 @@ class Host:
     def remains(self) -> set[str]:
         """The files that a removal must delete. ``waypost logs`` still needs the owners."""
         files = {name for name in self.files if not name.endswith(".owner")}
-        return files - {"key", "manifests", "record.json"}
+        return files - {"format", "key", "manifests", "record.json"}
 
     def text(self, pattern: str) -> str:
         """Return the text of the only unit that matches a pattern."""

@@ -6,27 +6,29 @@ has the suffix ``.link``, and a manifest is in hexadecimal digits with the suffi
 
 import hashlib
 import re
-import shutil
 import sys
 import tempfile
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 import waypost
 from tests.support.paths import SAMPLES
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import database, job, service, timer, worker
-from waypost._deploy import manifests
+from waypost._deploy import digests, manifests
 from waypost._deploy.state import MachineState
 from waypost._supervisor import standing
 
 _RELEASES = "r1", "r2", "r3"
 
 
-def load(sample: Path, fleet: Fleet) -> None:
+def load(sample: Path, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     """Put a sample on the fleet's disks, with the paths that it would have there."""
+    _hash_real_paths(fleet, monkeypatch)
     manifest_names = _manifest_names(Path("/"), fleet.folder)
 
     for file in sample.rglob("*"):
@@ -46,6 +48,16 @@ def load(sample: Path, fleet: Fleet) -> None:
             root = fleet.folder / relative.parts[0]
             text = text.replace("/srv/", f"{fleet.folder}/srv/")
             target.write_text(re.sub(r"/(etc|var/lib)/waypost-deploy/", rf"{root}\g<0>", text))
+
+
+def _hash_real_paths(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the versions the names that they would have on a machine, whatever the test's folder."""
+
+    def encode(definition: object) -> bytes:
+        return msgspec.json.encode(definition).replace(bytes(fleet.folder), b"")
+
+    library = SimpleNamespace(**vars(msgspec) | {"json": SimpleNamespace(encode=encode)})
+    monkeypatch.setattr(digests, "msgspec", library)
 
 
 def _save(fleet: Fleet, sample: Path) -> None:
@@ -122,12 +134,15 @@ def _stop_report_on_m2(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def _write_sample(sample: Path) -> None:
+    if sample.exists():
+        sys.exit(f"{sample} exists, and a sample never changes. Raise the version first.")
+
     with tempfile.TemporaryDirectory() as temporary, pytest.MonkeyPatch.context() as monkeypatch:
         fleet = Fleet(Path(temporary).resolve(), monkeypatch)
+        _hash_real_paths(fleet, monkeypatch)
         _deploy_releases(fleet)
         _stop_report_on_m2(fleet, monkeypatch)
 
-        shutil.rmtree(sample, ignore_errors=True)
         _save(fleet, sample)
 
 

@@ -114,7 +114,7 @@ def _connected(machine: _Machine, target: str = "m2") -> Generator[Machine]:
 
 def test_arguments_and_results_keep_their_types() -> None:
     machine = _Machine()
-    beginning = Beginning(deploy=1, revision=0, staying=("api",), folders=())
+    beginning = Beginning(deploy=1, revision=0, staying=("api",), kept=(), folders=())
 
     with _connected(machine) as remote:
         assert remote.trial("api") == Trial("running")

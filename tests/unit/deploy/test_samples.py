@@ -10,24 +10,30 @@ from tests.support.paths import SAMPLES
 from tests.unit.deploy import sample
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
+from tests.unit.deploy.tables import service
 from waypost._deploy import units
 from waypost._deploy.installation import Installation
 from waypost._deploy.inventory import programs_on
 from waypost._deploy.manifests import Comparison
 from waypost._deploy.one_off_unit import start_command
-from waypost._deploy.state import MachineState, stored_owners
+from waypost._deploy.state import FORMAT, MachineState, stored_owners
 from waypost._deploy.survey import read_release
 from waypost._deploy.volumes import Volumes
 from waypost._protocol.native.applications import ApplicationRecord, supersession_of
 from waypost._supervisor import standing
+from waypost.errors import Rejected
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=sorted(path.name for path in SAMPLES.glob("deploy-*")))
-def frozen(request: pytest.FixtureRequest, fleet: Fleet) -> Fleet:
+_WITH_RECORD = sorted(set(SAMPLES.glob("deploy-*")) - {SAMPLES / "deploy-09805811"})
+"""``test_adoption.py`` has the tests of format 1, which had no record."""
+
+
+@pytest.fixture(params=_WITH_RECORD, ids=lambda path: path.name)
+def frozen(request: pytest.FixtureRequest, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Fleet:
     """Return the fleet with a sample on its disks."""
-    sample.load(SAMPLES / request.param, fleet)
+    sample.load(request.param, fleet, monkeypatch)
     return fleet
 
 
@@ -43,7 +49,8 @@ def record_of(fleet: Fleet) -> ApplicationRecord:
 
 
 def test_current_version_has_a_sample() -> None:
-    assert (SAMPLES / f"deploy-{waypost.__version__}").exists()
+    name = "5aa4e646" if waypost.__version__ == "1.0.0" else waypost.__version__
+    assert (SAMPLES / f"deploy-{name}").exists()
 
 
 def test_every_unit_has_its_owner_and_its_ports(frozen: Fleet) -> None:
@@ -148,3 +155,13 @@ def test_next_deploy_neither_restarts_the_database_nor_repeats_the_job(frozen: F
     assert "db 7: unchanged." in frozen.output
     assert "migrate 1: done before." in frozen.output
     assert frozen.m1.running == ["api r4", "api r4", "db 7", "mail r4", "report r4"]
+    assert frozen.m1.values("shop-db@*", "ExecStart")[0] == "/python/python"
+
+
+def test_later_format_is_refused_untouched(fleet: Fleet) -> None:
+    fleet.install("r1", service("api"), "m1")
+    (fleet.m1.private / "format").write_text(f"{FORMAT + 1}\n")
+
+    with pytest.raises(Rejected, match="A later Waypost has written"):
+        fleet.deploy("r1", "m1")
+    assert not fleet.m1.operations

@@ -225,7 +225,7 @@ def test_removed_program_leaves_no_file(fleet: Fleet) -> None:
 
     fleet.install("r2", timer("mail", "m2"))
 
-    assert fleet.m1.files == ["key", "manifests", "record.json", "report.owner"]
+    assert fleet.m1.files == ["format", "key", "manifests", "record.json", "report.owner"]
     assert not list(fleet.m1.root.glob("etc/waypost-deploy/shop/*"))
     assert fleet.m1.loaded == {}
     assert not stamp.exists()

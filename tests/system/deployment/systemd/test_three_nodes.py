@@ -99,9 +99,9 @@ def test_scheduled_job_runs_on_request(shop: Shop) -> None:
 def test_upgrade_of_waypost_restarts_no_program(shop: Shop) -> None:
     new = "/opt/waypost-2"
     lines = blocks("Upgrade a cluster").splitlines()
-    link, install, users = (
+    link, install, units, processes = (
         next(each for each in lines if each.startswith(start))
-        for start in ("ln ", "waypost serve", "grep ")
+        for start in ("ln ", "waypost serve", "grep ", "pgrep ")
     )
     script = f'#!/bin/sh\nexec {PYTHON.replace("/opt/waypost", new)} -P -m waypost "$@"\n'
     places = [(name, each) for name in ("db", "gateway", "api") for each in shop.places[name]]
@@ -118,8 +118,11 @@ def test_upgrade_of_waypost_restarts_no_program(shop: Shop) -> None:
 
     assert {each.split()[0] for each in responses} == {"200"}
     assert shop.starts(*places[0]) == starts[0]
-    with_old_build = re.findall(r"/([\w-]+)[@.]\S*$", shop.machines[0].run(users), re.MULTILINE)
-    assert sorted(with_old_build) == ["shop-db", "shop-gateway", "shop-web"]
+    assert not shop.machines[0].attempt(units).out
+    with_old_build = re.findall(
+        r"waypost run .* (\w+)$", shop.machines[0].run(processes), re.MULTILINE
+    )
+    assert set(with_old_build) == {"db", "gateway", "web"}
 
 
 def test_application_returns_after_a_power_cut_without_a_quorum(shop: Shop) -> None:

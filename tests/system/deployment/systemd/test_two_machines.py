@@ -14,6 +14,8 @@ def test_good_release_is_accepted_and_faulty_one_undoes_itself(tmp_path: Path) -
         shop.deploy(shop.release())
         check_isolation(m2)
         check_mutual_tls(m1)
+        node = m1.run("systemctl show --property=MainPID --value waypost")
+        assert m1.run(f"stat --format=%U /proc/{node}") == "waypost"
 
         with shop.load() as responses:
             output = shop.deploy(shop.release("api", hold_s=12))

@@ -1,0 +1,221 @@
+"""The first deploys after those of format 1, whose files are in a frozen sample.
+
+There, r1 and r2 were accepted, and r3 was rejected after its migration. The job seed has the
+version 1 in r1 and 2 afterward, and only r1 has the job cleanup.
+"""
+
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import SAMPLES
+from tests.unit.deploy import sample
+from tests.unit.deploy.fleet import Fleet
+from waypost._deploy import migration
+from waypost._deploy.inventory import programs_on
+from waypost._deploy.one_off_unit import start_command
+from waypost.errors import Invalid, Rejected
+
+pytestmark = pytest.mark.slow
+
+_PROGRAMS = "api", "cleanup", "db", "mail", "migrate", "report", "seed"
+
+
+@pytest.fixture
+def old(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Fleet:
+    """Return running machines of format 1, whose user has moved the key ``run.mtls``."""
+    sample.load(SAMPLES / "deploy-09805811", fleet, monkeypatch)
+    for file in fleet.folder.glob("srv/*/services.toml"):
+        file.write_text(file.read_text().replace("db.run.mtls = true", 'db.mtls = "optional"'))
+
+    fleet.m2.grants = _PROGRAMS
+    for host in fleet.hosts.values():
+        for name in _PROGRAMS:
+            host.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
+            fleet.registry.tokens[name, host.name] = "token"
+        for target in host.units.glob("*.target"):
+            os.utime(target)  # The folders were there before their deploys.
+        host.boot()
+
+    (fleet.m1.root / "var/lib/shop-db").mkdir()
+    monkeypatch.setattr(migration, "is_in_use", lambda port: port == 20_000)
+    fleet.now_s = 100.0
+    return fleet
+
+
+def copy(fleet: Fleet, name: str, new_name: str) -> Path:
+    return Path(shutil.copytree(fleet.folder / "srv" / name, fleet.folder / "srv" / new_name))
+
+
+def change_secret(fleet: Fleet, name: str) -> None:
+    (fleet.folder / "srv" / name / ".env").write_text("PASSWORD=changed\n")
+
+
+def started(fleet: Fleet) -> set[str]:
+    return {event.split()[1] for event in fleet.events if event.startswith("start ")}
+
+
+@pytest.mark.parametrize("is_dry", [False, True])
+def test_same_release_starts_nothing(old: Fleet, is_dry: bool) -> None:
+    assert old.deploy("r2", is_dry=is_dry), old.output
+
+    assert old.events == ([] if is_dry else ["apply"])
+    results = {line.partition(": ")[2] for line in old.output[:6]}
+    assert results == {"unchanged.", "done before."}
+    assert (old.m1.private / "format").exists() != is_dry
+
+
+def test_kept_units_get_the_new_build_and_keep_their_ports(old: Fleet) -> None:
+    patterns = "shop-db@*", "shop-api@*-1.service", "shop-api@*-2.service"
+
+    def ports() -> list[str]:
+        return [old.m1.values(pattern, "Environment")[-1] for pattern in patterns]
+
+    before = ports()
+    assert old.deploy("r2"), old.output
+
+    assert ports() == before == ["PORT=20000", "PORT=20003", "PORT=20004"]
+    for pattern in *patterns, "shop-report@*.service":
+        command = old.m1.values(pattern, "ExecStart")
+        assert command[0] == "/python/python"
+        assert "--confirmation" in command
+
+    (saved,) = old.m1.private.glob("db@*.toml")
+    assert "run.mtls" not in saved.read_text()
+
+
+def test_service_that_ignores_its_port_keeps_the_earlier_build(
+    old: Fleet, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(migration, "is_in_use", lambda _: False)
+    before = old.m1.text("shop-db@*")
+
+    assert old.deploy("r2"), old.output
+
+    assert old.m1.text("shop-db@*") == before
+    assert "db does not listen on $PORT" in capsys.readouterr().err
+
+
+def test_new_release_and_rollback_repeat_no_job(old: Fleet) -> None:
+    copy(old, "r2", "r4")
+    assert old.deploy("r4"), old.output
+    assert started(old) == {"migrate", "api", "mail", "report"}
+
+    assert old.deploy("r1"), old.output
+    assert "This is an earlier release" in old.output[0]
+    assert started(old) == {"api", "mail", "report"}
+
+
+def test_first_deploy_can_be_a_rollback_or_a_restart(old: Fleet) -> None:
+    assert old.deploy("r2", restart="db", is_dry=True), old.output
+    assert "db 7.restart1: would restart. On m1. The old version stops first." in old.output
+
+    assert old.deploy("r1"), old.output
+    assert "This is an earlier release" in old.output[0]
+    assert started(old) == {"api", "mail", "report"}
+
+
+def test_rejection_and_its_migration_are_remembered(old: Fleet) -> None:
+    with pytest.raises(Rejected, match="rejected before"):
+        old.deploy("r3")
+
+    assert old.deploy("r3", now=True), old.output
+    assert "migrate r3: done before." in old.output
+
+
+def test_changed_secret_repeats_no_job_of_the_last_release(old: Fleet) -> None:
+    change_secret(old, "r2")
+
+    assert old.deploy("r2"), old.output
+    assert started(old) == {"db"}
+
+
+def test_job_that_may_have_run_is_refused_by_name(old: Fleet) -> None:
+    change_secret(old, "r1")
+
+    with pytest.raises(Rejected, match=r"m2: .* may or may not have run seed for version 1"):
+        old.deploy("r1")
+    assert not old.m1.operations + old.m2.operations
+
+
+def test_other_folder_with_a_known_name_is_new_only_if_it_is_younger(old: Fleet) -> None:
+    folder = copy(old, "r2", "other/r2")
+    target = old.m1.units / "shop-migrate.target"
+    filled_ns = folder.stat().st_ctime_ns
+
+    os.utime(target, ns=(filled_ns, filled_ns))
+    with pytest.raises(Rejected, match="may or may not have run migrate"):
+        old.deploy("other/r2")
+
+    for target in old.m1.units.glob("*.target"):
+        os.utime(target, (1, 1))
+    assert old.deploy("other/r2"), old.output
+    assert "migrate" in started(old)
+
+
+def test_run_of_an_interrupted_deploy_is_awaited_and_then_counts(old: Fleet) -> None:
+    # Without its entry in the history, only the unit shows that r3's migration has run.
+    target = old.m1.units / "shop-migrate.target"
+    mark = target.read_text().replace(',"r3-c1b10e"]', "]").replace("/r3", "/r2")
+    target.write_text(mark.replace("r3-c1b10e", "r2-fe496a"))
+    for file in old.m1.private.glob("migrate@*"):
+        shutil.copy(file, file.with_stem("migrate@r2-fe496a"))
+
+    unit = "shop-migrate@r3-c1b10e-1.service"
+    text = next(old.m1.units.glob("shop-report@*.service")).read_text()
+    text = text.replace("report", "migrate").replace("r2-f010bb", "r3-c1b10e")
+    (old.m1.units / unit).write_text(text.replace("RemainAfterExit=no", "RemainAfterExit=yes"))
+    old.m1.boot()
+
+    old.m1.states[unit] = "activating"
+    with pytest.raises(Rejected, match="has left migrate running"):
+        old.deploy("r3", now=True)
+
+    old.m1.states[unit] = "active"
+    assert old.deploy("r3", now=True), old.output
+    assert "migrate" not in started(old)
+
+
+def test_machine_cannot_be_left_out_by_mistake(old: Fleet) -> None:
+    file = copy(old, "r2", "r4") / "services.toml"
+    file.write_text(file.read_text().replace('["m2"]', '["m1"]'))
+
+    with pytest.raises(Rejected, match="on m2, and they do not stop by themselves"):
+        old.deploy("r4", "m1")
+    assert old.deploy("r4", "m1", without="m2"), old.output
+
+
+def test_data_on_a_machine_that_is_left_out_needs_consent(old: Fleet) -> None:
+    (old.m1.private / "placement.json").write_text('{"db": ["m3"]}')
+
+    with pytest.raises(Invalid, match="db has data on m1, m3"):
+        old.deploy("r2", without="m3")
+
+
+def test_command_needs_the_first_deploy(old: Fleet) -> None:
+    def start_commands() -> list[list[str]]:
+        programs = [program for program in programs_on(old.m2.root) if program.version]
+        return [start_command(old.m2.root, program, "a.service", "/run/a") for program in programs]
+
+    with pytest.raises(Rejected, match="Deploy the current release again"):
+        start_commands()
+
+    assert old.deploy("r2"), old.output
+    assert [command[-2] for command in start_commands()] == ["api", "mail", "seed"]
+
+
+def test_power_cut_at_any_point_of_the_adoption_loses_nothing(old: Fleet) -> None:
+    for operation in range(1, 40):
+        old.cut_at = operation
+        has_succeeded = old.deploy("r2")
+        assert not started(old) & {"migrate", "seed"}
+        for host in old.hosts.values():
+            host.boot()
+        old.now_s += 100
+        if has_succeeded:
+            break
+
+    assert old.deploy("r1"), old.output
+    assert started(old) == {"api", "mail", "report"}
