@@ -110,9 +110,8 @@ def _versioned_fields(struct: type[msgspec.Struct]) -> tuple[_Field, ...]:
 
 
 def _annotated(info: inspect.Type) -> int:
-    extra = info.extra if isinstance(info, inspect.Metadata) else None
-    version: int = (extra or {}).get("since", V1)
-    return version
+    extra: dict[str, int] = getattr(info, "extra", None) or {}  # Only ``Metadata`` has it.
+    return extra.get("since", V1)
 
 
 def _declared(info: inspect.Type) -> int:

@@ -32,6 +32,7 @@ from waypost._protocol.native.commands import (
     Register,
     Transact,
 )
+from waypost._protocol.versioned import encode_as_of
 from waypost._server.catalog.checks import drop_check, put_check
 from waypost._server.catalog.draft import Draft, Miss
 from waypost._server.catalog.instances import deregister, register
@@ -82,7 +83,6 @@ class _CheckOwner(NamedTuple):
     node: NodeName = ""
 
 
-_encoder = msgspec.msgpack.Encoder()
 _transacted_decoder = msgspec.msgpack.Decoder(Transacted)
 
 
@@ -102,7 +102,8 @@ def transact(catalog: Catalog, command: Transact) -> Outcome:
     """Apply all operations or none. The outcome is an encoded ``Transacted``."""
     operations = command.operations
     if len(operations) > OPERATIONS_MAX:
-        return _encoder.encode(Transacted(pairs=[], missed=[(OPERATIONS_MAX, Miss("too-large"))]))
+        too_large = Transacted(pairs=[], missed=[(OPERATIONS_MAX, Miss("too-large"))])
+        return encode_as_of(too_large, catalog.version)
 
     draft, transacted = _attempt(catalog, operations)
     if not transacted.missed:
@@ -112,7 +113,7 @@ def transact(catalog: Catalog, command: Transact) -> Outcome:
             if isinstance(operation, CatalogOperation):
                 result = _operate(catalog, operation, pairs_before=0)
                 assert not isinstance(result, Miss), (operation, result)
-    return _encoder.encode(transacted)
+    return encode_as_of(transacted, catalog.version)
 
 
 def rehearse(catalog: Catalog, operations: list[Operation]) -> Transacted:
