@@ -61,7 +61,7 @@ def describe() -> Schema:
     for name, value in _definitions(package, "_protocol/**/*.py", "model/*.py"):
         decoder = getattr(value, "__self__", None)
         if isinstance(decoder, msgspec.msgpack.Decoder | msgspec.json.Decoder):
-            decoded: Any = decoder.type  # pyright: ignore[reportUnknownMemberType]
+            decoded: Any = decoder.type
         elif isinstance(value, type) and issubclass(value, msgspec.Struct):
             decoded = value
         else:

@@ -31,8 +31,16 @@ command = "true"
 [identities.{part}-gateway]
 resolve = ["{part}"]
 """
-_MOMENTARY: Final = {"age_ms", "now_ms", "last_seen_ms", "heard_ms", "revision", "suspect"}
-"""The fields of a response that a restart or a restore may change."""
+_MOMENTARY: Final = {
+    "age_ms",
+    "now_ms",
+    "last_seen_ms",
+    "heard_ms",
+    "revision",
+    "source",
+    "suspect",
+}
+"""The fields of a response that depend on the node, or that a restart or a restore changes."""
 
 
 class Registry(contextlib.ExitStack):
@@ -191,15 +199,11 @@ def _command_of(build: str) -> Sequence[str]:
 def losses(before: Any, after: Any, path: str = "") -> list[str]:
     """List the values that a later response lacks or has changed. It may have more fields."""
     if isinstance(before, dict) and isinstance(after, dict):
-        old: dict[str, Any] = before  # pyright: ignore[reportUnknownVariableType]
-        new: dict[str, Any] = after  # pyright: ignore[reportUnknownVariableType]
-        pairs = [(key, old[key], new.get(key)) for key in old.keys() - _MOMENTARY]
+        pairs = [(key, before[key], after.get(key)) for key in before.keys() - _MOMENTARY]
     elif isinstance(before, list) and isinstance(after, list):
-        old_items: list[Any] = before  # pyright: ignore[reportUnknownVariableType]
-        new_items: list[Any] = after  # pyright: ignore[reportUnknownVariableType]
-        if len(old_items) != len(new_items):
-            return [f"{path} has {len(new_items)} items instead of {len(old_items)}"]
-        pairs = list(zip(map(str, range(len(old_items))), old_items, new_items, strict=True))
+        if len(before) != len(after):
+            return [f"{path} has {len(after)} items instead of {len(before)}"]
+        pairs = list(zip(range(len(before)), before, after, strict=True))
     else:
         return [] if before == after else [f"{path} was {before!r}, and is {after!r}"]
 

@@ -1,16 +1,15 @@
 """The cluster version: its initial value, raising it, and the commands that depend on it."""
 
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.next_release import NEXT_VERSION, support_next_version
-from tests.support.nodes import running_server, secured_config
-from tests.support.secured import connection_string_for
+from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._client.admin import read_application
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.native.commands import (
     FireEvent,
@@ -19,8 +18,9 @@ from waypost._protocol.native.commands import (
     SetAccess,
     decode_part,
 )
-from waypost._protocol.versions import NEWEST
-from waypost._server.catalog.apply import apply_entry
+from waypost._protocol.versioned import since
+from waypost._protocol.versions import NEWEST, V1, V2
+from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster import bootstrap
@@ -105,13 +105,6 @@ async def test_new_command_is_rejected_until_the_version_is_raised(
         await server.registry.write([EVENT])
 
 
-async def test_application_state_has_the_cluster_version(config: NodeConfig) -> None:
-    async with running_server(secured_config(Path(config.data_dir))) as server:
-        state = await read_application(connection_string_for(server), "shop")
-
-    assert state.cluster_version == NEWEST
-
-
 async def test_version_is_not_raised_while_a_member_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,6 +132,19 @@ def test_initial_version_is_accepted_after_authentication_is_enabled(
     apply_entry(catalog, 1, batch)
 
     assert (catalog.mode, catalog.version) == ("enforced", NEXT_VERSION)
+
+
+@pytest.mark.parametrize(("version", "outcome"), [(V1, 0), (V2, 7)])
+def test_catalog_ignores_a_field_until_its_version(
+    monkeypatch: pytest.MonkeyPatch, version: int, outcome: int
+) -> None:
+    class LaterEvent(FireEvent, frozen=True):
+        delay_ms: Annotated[int, since(V2)] = 0
+
+    monkeypatch.setitem(COMMANDS, LaterEvent, lambda _, command: command.delay_ms)
+    batch = LogBatch(1, [[LaterEvent("e-1", "deploy", delay_ms=7)]])
+
+    assert apply_entry(Catalog(version=version), 1, batch).outcomes == [[outcome]]
 
 
 def test_unsupported_version_cannot_be_decoded() -> None:

@@ -32,6 +32,7 @@ from waypost._protocol.native.applications import (
 )
 from waypost._protocol.native.commands import Apply, Attach, PutApplication, RecordRun
 from waypost._protocol.native.declarations import DeclaredWorker
+from waypost._protocol.versions import NEWEST
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost.errors import Denied, Invalid, Rejected, Unauthenticated
@@ -68,11 +69,13 @@ def with_api(**changes: Any) -> ApplicationRecord:
 
 async def test_admin_reads_what_it_has_written(server: LocalServer) -> None:
     admin = connection_string_for(server, await allow(server, "ann", admin=True, register=()))
-    assert await read_application(admin, "shop") == ApplicationState(record=None)
+    nothing = ApplicationState(record=None, cluster_version=NEWEST)
+    assert await read_application(admin, "shop") == nothing
 
     await write_application(admin, SHOP, 0, [])
 
-    assert await read_application(admin, "shop") == ApplicationState(record=SHOP)
+    written = ApplicationState(record=SHOP, cluster_version=NEWEST)
+    assert await read_application(admin, "shop") == written
     with pytest.raises(Rejected, match="Another deploy of 'shop' has begun"):
         await write_application(admin, replace(SHOP, deploy=DEPLOY + 1), 0, [])
 
@@ -201,7 +204,7 @@ async def test_restored_programs_are_alive_for_10_s(tmp_path: Path) -> None:
     async with running_server(NodeConfig(data_dir=str(tmp_path / "new"))) as server:
         await advance(5)
         state = await read_application(server.native_address, "shop")
-        assert state == ApplicationState(record=SHOP, alive={"m1": ("api",), "m2": ("mail",)})
+        assert (state.record, state.alive) == (SHOP, {"m1": ("api",), "m2": ("mail",)})
 
         await advance(6)
         assert not (await read_application(server.native_address, "shop")).alive
