@@ -96,7 +96,7 @@ def _versioned_fields(struct: type[msgspec.Struct]) -> tuple[_Field, ...]:
     info = inspect.type_info(struct)
     assert isinstance(info, inspect.StructType)
 
-    fields = []
+    fields: list[_Field] = []
     for field in info.fields:
         if all(_declared(part) == V1 for part in _parts_of(field.type, set())):
             continue

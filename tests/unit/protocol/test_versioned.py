@@ -56,7 +56,7 @@ FULL = put(Place("m1", ports={"http": 80}), "why", 5)
         (put(Place("m1", limit=None)), 2),
     ],
 )
-def test_what_is_new_needs_its_version(command: object, needed: int) -> None:
+def test_new_struct_field_or_value_needs_its_version(command: object, needed: int) -> None:
     require_version([PLAIN, command], needed)
 
     with pytest.raises(Rejected, match=f"needs cluster version {needed}.*waypost cluster upgrade"):
