@@ -105,7 +105,8 @@ class AcceptedPrograms:
 
     def rewrite_units(self, name: str) -> None:
         """Write the units of a version that stays as this build would, for their next start."""
-        accepted = self.versions()[name]
+        prerequisites = self._release.specs[name].prerequisites  # They are not part of a version.
+        accepted = replace(self.versions()[name], prerequisites=prerequisites)
         marks = self._files.marks()
         unit_names = units.replica_names(
             self._files.account(name), accepted.version, accepted.replicas

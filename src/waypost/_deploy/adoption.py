@@ -5,7 +5,7 @@ The deploys of format 1 kept their history on the machines, which report it as a
 their names, and its jobs do not run again.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -28,9 +28,9 @@ def adopted(record: ApplicationRecord, fleet: Fleet, without: Collection[str]) -
         Rejected: A machine is missing that ``without`` does not name, or it is not known whether
             a job has run for this release.
     """
-    if not record.deploy:
+    if not record.completed:
         _require_all_machines(fleet, without)
-        record = _first_record(record, fleet)
+        record = _with_history(record, fleet)
 
     for name, spec in fleet.lead_survey.specs.items():
         if spec.runs_once:
@@ -57,8 +57,8 @@ def _require_all_machines(fleet: Fleet, without: Collection[str]) -> None:
             )
 
 
-def _first_record(record: ApplicationRecord, fleet: Fleet) -> ApplicationRecord:
-    """Return the record that the deploys of format 1 would have written."""
+def _with_history(record: ApplicationRecord, fleet: Fleet) -> ApplicationRecord:
+    """Add what the deploys of format 1 would have recorded, apart from the runs of jobs."""
     inheritances = [survey.inheritance for survey in _trusted_surveys(fleet)]
     fullest = max(inheritances, key=lambda inheritance: len(inheritance.releases))
 
@@ -77,14 +77,19 @@ def _first_record(record: ApplicationRecord, fleet: Fleet) -> ApplicationRecord:
                     service=spec.service, kind=spec.kind, data=machines
                 )
 
-    releases = (RecordedRelease(folder=folder, is_accepted=True) for folder in fullest.releases)
+    # A deploy that has failed since then may have begun the record.
+    releases = {folder: RecordedRelease(folder=folder) for folder in fullest.releases}
+    releases |= {release.folder: release for release in record.releases}
+    for folder in fullest.releases:
+        releases[folder] = replace(releases[folder], is_accepted=True)
+
     return replace(
         record,
         current=running[0] if running else "",
-        unfinished=(*running[1:], *unaccepted),
-        releases=tuple(releases),
-        programs=programs,
-        rejections=rejections,
+        unfinished=tuple(dict.fromkeys((*running[1:], *unaccepted, *record.unfinished))),
+        releases=tuple(releases.values()),
+        programs=programs | record.programs,
+        rejections=rejections | record.rejections,
     )
 
 
@@ -108,12 +113,10 @@ def _with_inherited_runs(record: ApplicationRecord, fleet: Fleet, job: str) -> A
         if machine not in placed and machine not in fleet.trusted:
             continue
 
-        runs = survey.inheritance.versions.get(job, ())
-        if key in survey.inheritance.job_keys.get(job, ()) or not names.isdisjoint(runs):
+        has_run = _has_run(survey, job, key, names, labels)
+        if has_run:
             record = with_success(record, job, key, [machine])
-        elif _has_label(runs, labels) and (spec.version or survey.is_folder_old):
-            # The name fits, but the hash does not. A secret may have changed, or that run may have
-            # been for another folder with the same name.
+        elif has_run is None:
             doubtful.append(machine)
 
     succeeded_on = record.successes.get(job, {}).get(key, ())
@@ -125,8 +128,30 @@ def _with_inherited_runs(record: ApplicationRecord, fleet: Fleet, job: str) -> A
     return record
 
 
-def _has_label(versions: Iterable[str], labels: Collection[str]) -> bool:
-    return any(label_in(version) in labels for version in versions)
+def _has_run(
+    survey: Survey, job: str, key: str, names: set[str], labels: Collection[str]
+) -> bool | None:
+    """Return whether a deploy of format 1 has run a job for a key, or None if nothing shows it.
+
+    ``names`` has the versions that such a deploy would have given the job, with these ``labels``.
+    """
+    inheritance = survey.inheritance
+    runs = inheritance.versions.get(job, ())
+    if not names.isdisjoint(runs):
+        return True
+
+    # The hash differs. That is harmless if only a secret has changed.
+    is_for_folder = key == survey.folder
+    if key in inheritance.job_keys.get(job, ()):
+        local = survey.local.get(job)
+        has_new_script = local is not None and local.scripts_changed_ns > inheritance.ended_ns
+        return None if is_for_folder and has_new_script else True
+
+    # A run with the same label may have been for another folder with the same name.
+    has_label = any(label_in(version) in labels for version in runs)
+    if has_label and (survey.is_folder_old or not is_for_folder):
+        return None
+    return None if job in inheritance.overwritten and survey.is_folder_old else False
 
 
 def _unknown_run(job: str, machine: str, key: str, *, has_version: bool) -> Rejected:

@@ -25,12 +25,15 @@ def check_programs(release: ReleaseFolder, files: UnitFiles) -> None:
     for mark in files.marks().values():
         own_ports.update(mark.ports)
 
+    accepted = files.accepted()
     for name, program in release.programs.items():
         if not has_user(release.source, name):
             _require_unused_account(release, files, name)
 
+        # In format 1, a service could listen on a port that neither its table nor its unit named.
+        may_hold_port = name in accepted and not accepted[name].build
         for key, port in program_checks.fixed_ports(program):
-            if port not in own_ports:
+            if port not in own_ports and not (key == "port" and may_hold_port):
                 _require_free_port(release, files, name, key, port)
 
         if program.times and not _is_calendar_event(program.times):

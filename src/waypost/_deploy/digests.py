@@ -72,7 +72,7 @@ def _digest(
         table,
         "mtls" in program.options,
         sorted(secrets.items()),
-        [hashlib.sha256(script).hexdigest() for script in _scripts_of(program, folder)],
+        [hashlib.sha256(path.read_bytes()).hexdigest() for path in scripts_of(program, folder)],
     )
     return hashlib.sha256(msgspec.json.encode(definition)).hexdigest()
 
@@ -98,8 +98,8 @@ def _hashed_table(
     return table
 
 
-def _scripts_of(program: LocalProgram, folder: Path) -> Iterator[bytes]:
-    """Yield the contents of the release's scripts and configuration files in a command."""
+def scripts_of(program: LocalProgram, folder: Path) -> Iterator[Path]:
+    """Yield the release's scripts and configuration files in a command."""
     for word in program.command:
         with suppress(OSError, ValueError, RuntimeError):  # Most words are no path.
             _, _, value = word.rpartition("=")  # As in --config=FILE.
@@ -110,6 +110,5 @@ def _scripts_of(program: LocalProgram, folder: Path) -> Iterator[bytes]:
             if path.stat().st_size > _HASHED_BYTES_MAX:
                 continue
 
-            contents = path.read_bytes()
-            if b"\0" not in contents:  # A binary may differ between the machines.
-                yield contents
+            if b"\0" not in path.read_bytes():  # A binary may differ between the machines.
+                yield path

@@ -107,6 +107,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
     earlier_digests: tuple[str, ...] = ()
     """The hashes that format 1 may have computed for the same definition."""
+    scripts_changed_ns: int = 0
+    """The Unix time of the last change of a script in its command, or 0 if it has none."""
     replicas: _Replicas
     stop_s: float
     """How long a replica may take to stop."""
@@ -136,6 +138,8 @@ class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
     """The versions that the machine has accepted, by program."""
     job_keys: dict[str, tuple[_Text, ...]] = {}
     """The keys for which each one-time job has certainly succeeded here."""
+    overwritten: tuple[str, ...] = ()
+    """The one-time jobs whose history is lost, because a deploy of format 2 has run them since."""
     releases: tuple[_Text, ...] = ()
     """The accepted folders, in the order of their first acceptance."""
     running: tuple[_Text, ...] = ()
@@ -145,7 +149,7 @@ class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
     rejections: dict[str, tuple[_Text, ...]] = {}
     """The rejected versions of each service."""
     ended_ns: int = 0
-    """The Unix time of the last acceptance, or 0 if it is unknown."""
+    """A Unix time from which no deploy had format 1, or 0 if none is known."""
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,13 +19,13 @@ from pathlib import Path
 import msgspec
 
 from waypost._application.local_programs import LocalProgram
-from waypost._application.program_checks import is_in_use
 from waypost._application.variables import expanded, read_env_file
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion, Inheritance, job_key_of, label_in, label_of
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import states_of
 from waypost._deploy.unit_files import UnitFiles
+from waypost._lifecycle.sockets import listening_process
 from waypost._protocol.native.applications import identity_of
 from waypost.errors import Rejected
 
@@ -59,6 +59,16 @@ def read_inheritance(files: UnitFiles, state: MachineState) -> Inheritance:
             accepted[name] = version
             ended_ns = max(ended_ns, target.stat().st_mtime_ns)
 
+    # Only format 1 wrote the placements, and only the later ones write the owners.
+    machines = _read_note(state, "placement")
+    owners_ns = [file.stat().st_mtime_ns for file in state.directory.glob("*.owner")]
+    overwritten = list[str]()
+    if machines and owners_ns:
+        ended_ns = max(ended_ns, min(owners_ns))
+        for name, version in files.accepted().items():
+            if version.runs_once and name not in accepted:
+                overwritten.append(name)
+
     rejections = _read_note(state, "rejected")
     job_keys = {
         name: _job_keys(state, name, version, versions[name])
@@ -77,9 +87,10 @@ def read_inheritance(files: UnitFiles, state: MachineState) -> Inheritance:
     return Inheritance(
         versions=versions,
         job_keys=job_keys,
+        overwritten=tuple(overwritten),
         releases=_releases(lasting, versions, rejections),
         running=tuple(sorted({version.folder for version in lasting.values()})),
-        machines=_read_note(state, "placement"),
+        machines=machines,
         rejections=rejections,
         ended_ns=ended_ns,
     )
@@ -87,7 +98,7 @@ def read_inheritance(files: UnitFiles, state: MachineState) -> Inheritance:
 
 def predates(folder: Path, inheritance: Inheritance) -> bool:
     """Return True if a release folder may have been deployed in format 1, judging by its age."""
-    if not inheritance.versions:
+    if not (inheritance.versions or inheritance.overwritten):
         return False
 
     # No tool can copy a change time, so a folder that was filled later has only later ones.
@@ -103,7 +114,7 @@ def ignores_its_port(program: LocalProgram, mark: units.Mark) -> bool:
 
     # The program may read $PORT by itself. That port is the last one before a free mtls_port.
     has_free_mtls_port = program.options.get("mtls_port") == 0
-    return not is_in_use(mark.ports[-2 if has_free_mtls_port else -1])
+    return listening_process(mark.ports[-2 if has_free_mtls_port else -1]) is None
 
 
 def _read_note(state: MachineState, topic: str) -> _NamesByProgram:

@@ -69,7 +69,7 @@ def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: 
     if not program.build:
         raise Rejected(
             f"An earlier build of Waypost has deployed {program.title}, and cannot run a command. "
-            "Deploy the current release again, which restarts nothing."
+            "Deploy the current release again. If you have, the program needs its next version."
         )
 
     [replica] = units.replica_names(program.account, program.version, 1)

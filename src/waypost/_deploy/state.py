@@ -62,7 +62,7 @@ class MachineState:
             systemd_host.write_file(self.directory / "key", key, 0o600)
 
         if self.inheritance() is None:
-            if inheritance.versions or inheritance.machines or inheritance.rejections:
+            if inheritance != Inheritance():
                 encoded = msgspec.json.encode(inheritance)
                 systemd_host.write_file(self.directory / "inheritance.json", encoded, 0o600)
             systemd_host.write_file(self.directory / "format", f"{FORMAT}\n", 0o600)

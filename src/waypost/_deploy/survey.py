@@ -24,7 +24,7 @@ from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment, env_file_name, expanded, read_env_file
 from waypost._deploy import env_files, systemd_host, units
-from waypost._deploy.digests import digest_of, earlier_digests_of
+from waypost._deploy.digests import digest_of, earlier_digests_of, scripts_of
 from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec, label_of
 from waypost._protocol.native.applications import environment_of, identity_of, short_name
 from waypost.errors import Invalid, Rejected
@@ -168,12 +168,14 @@ def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -
     """Describe a program that the file places on this machine."""
     program = release.programs[name]
     label = program.options.get("version") or release.path.name
+    changes_ns = [path.stat().st_ctime_ns for path in scripts_of(program, release.path)]
 
     return LocalSpec(
         label=label_of(label),
         is_pinned="version" in program.options,
         digest=digest_of(program, release.path, release.configuration.programs),
         earlier_digests=earlier_digests_of(program, release.path),
+        scripts_changed_ns=max(changes_ns, default=0),
         replicas=program.replicas,
         stop_s=program.stop_s,
         stops_first=stops_first(program),

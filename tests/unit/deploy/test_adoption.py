@@ -5,6 +5,7 @@ version 1 in r1 and 2 afterward, and only r1 has the job cleanup.
 """
 
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from tests.unit.deploy.fleet import Fleet
 from waypost._deploy import migration
 from waypost._deploy.inventory import programs_on
 from waypost._deploy.one_off_unit import start_command
+from waypost._protocol.native.applications import ApplicationRecord, RecordedRelease
 from waypost.errors import Invalid, Rejected
 
 pytestmark = pytest.mark.slow
@@ -40,7 +42,7 @@ def old(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Fleet:
         host.boot()
 
     (fleet.m1.root / "var/lib/shop-db").mkdir()
-    monkeypatch.setattr(migration, "is_in_use", lambda port: port == 20_000)
+    monkeypatch.setattr(migration, "listening_process", {20_000: 1}.get)
     fleet.now_s = 100.0
     return fleet
 
@@ -89,13 +91,19 @@ def test_kept_units_get_the_new_build_and_keep_their_ports(old: Fleet) -> None:
 def test_service_that_ignores_its_port_keeps_the_earlier_build(
     old: Fleet, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(migration, "is_in_use", lambda _: False)
+    monkeypatch.setattr(migration, "listening_process", {5432: 1}.get)
+    old.m1.busy_ports.add(5432)
     before = old.m1.text("shop-db@*")
 
     assert old.deploy("r2"), old.output
 
     assert old.m1.text("shop-db@*") == before
     assert "db does not listen on $PORT" in capsys.readouterr().err
+
+    file = old.folder / "srv/r2/services.toml"
+    file.write_text(f"{file.read_text()}services.db.run.port = 5432\n")
+    assert old.deploy("r2"), old.output
+    assert started(old) == {"db"}
 
 
 def test_new_release_and_rollback_repeat_no_job(old: Fleet) -> None:
@@ -130,6 +138,32 @@ def test_changed_secret_repeats_no_job_of_the_last_release(old: Fleet) -> None:
 
     assert old.deploy("r2"), old.output
     assert started(old) == {"db"}
+
+
+def test_script_that_was_changed_in_place_is_not_skipped_silently(old: Fleet) -> None:
+    for target in old.m1.units.glob("*.target"):
+        os.utime(target, (1, 1))
+    (old.folder / "srv/r2/migrate.sh").write_text("echo more\n")
+
+    with pytest.raises(Rejected, match="may or may not have run migrate"):
+        old.deploy("r2")
+
+
+def test_history_that_format_2_has_overwritten_is_not_guessed(old: Fleet) -> None:
+    target = old.m1.units / "shop-migrate.target"
+    target.write_text(re.sub(r'"history":\[.*?\]', '"build":"1.0.0"', target.read_text()))
+    (old.m1.private / "migrate.owner").write_text('{"source":"shop","program":"migrate"}')
+
+    with pytest.raises(Rejected, match="may or may not have run migrate"):
+        old.deploy("r1")
+
+
+def test_record_of_a_failed_deploy_gains_the_history(old: Fleet) -> None:
+    failed = RecordedRelease(folder=str(old.folder / "srv/r2"))
+    old.registry.record = ApplicationRecord(source="shop", deploy=5, releases=(failed,))
+
+    assert old.deploy("r1"), old.output
+    assert "This is an earlier release" in old.output[0]
 
 
 def test_job_that_may_have_run_is_refused_by_name(old: Fleet) -> None:

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
-from tests.unit.deploy.tables import database, service, timer, worker
+from tests.unit.deploy.tables import database, job, service, timer, worker
 
 RELOCATION = (
     "Warning: /srv/r1 no longer holds the release from which db runs, so db starts again from "
@@ -115,3 +115,11 @@ def test_program_that_was_stopped_is_called_restarted(fleet: Fleet) -> None:
     assert fleet.deploy("r1")
 
     assert fleet.output[0] == "api r1: restarted. It was not running on m1."
+
+
+def test_kept_program_may_lose_a_prerequisite(fleet: Fleet) -> None:
+    fleet.install("r1", job("migrate") + worker("mail", version="1", after=["migrate"]), "m1")
+
+    fleet.install("r2", worker("mail", version="1"), "m1")
+
+    assert "mail 1: unchanged." in fleet.output
