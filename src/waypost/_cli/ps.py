@@ -9,6 +9,7 @@ import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._client.registry import core_of
+from waypost._os.terminal import warn
 from waypost._protocol.native.applications import environment_of
 from waypost._protocol.native.placements import (
     ApplicationHealth,
@@ -58,14 +59,14 @@ async def ps(registry: "waypost.Registry", application: str) -> None:
     if application:
         listed = _only(application, listed)
 
+    if not listed.applications:
+        warn(f"The registry has no record of an application. {_FIRST_DEPLOY}")
     if not output.is_for_people():
         output.print_json(listed)
         return
 
     if listed.is_cut_off:
         output.print_warning("This node is cut off from its cluster, so its view may be outdated.")
-    if not listed.applications:
-        output.echo(f"The registry has no record of an application. {_FIRST_DEPLOY}")
     for number, health in enumerate(listed.applications):
         if number:
             output.echo("")

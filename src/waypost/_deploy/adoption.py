@@ -32,6 +32,13 @@ def adopted(record: ApplicationRecord, fleet: Fleet, without: Collection[str]) -
         _require_all_machines(fleet, without)
         record = _with_history(record, fleet)
 
+    folder = fleet.lead_survey.folder
+    is_recorded = any(release.folder == folder for release in record.releases)
+    if not is_recorded and _was_accepted(fleet):
+        # Format 1 stored only the names of earlier folders, and several may have the same one.
+        release = RecordedRelease(folder=folder, is_accepted=True)
+        record = replace(record, releases=(release, *record.releases))
+
     for name, spec in fleet.lead_survey.specs.items():
         if spec.runs_once:
             record = _with_inherited_runs(record, fleet, name)
@@ -91,6 +98,17 @@ def _with_history(record: ApplicationRecord, fleet: Fleet) -> ApplicationRecord:
         programs=programs | record.programs,
         rejections=rejections | record.rejections,
     )
+
+
+def _was_accepted(fleet: Fleet) -> bool:
+    """Return True if a deploy of format 1 has accepted the versions of this release's folder."""
+    accepted = list[bool]()
+    for survey in _trusted_surveys(fleet):
+        for name, local in survey.local.items():
+            if not (local.is_pinned or fleet.lead_survey.specs[name].runs_once):
+                names = set(earlier_names(local, fleet.lead_survey.version_key))
+                accepted.append(not names.isdisjoint(survey.inheritance.versions.get(name, ())))
+    return bool(accepted) and all(accepted)
 
 
 def _with_inherited_runs(record: ApplicationRecord, fleet: Fleet, job: str) -> ApplicationRecord:

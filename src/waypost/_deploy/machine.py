@@ -181,6 +181,9 @@ class Machine:
 
     # Inspecting the accepted versions
 
+    def accepted(self) -> dict[str, AcceptedVersion]:
+        return self._installation.accepted.versions()
+
     def fault(self, name: str) -> str:
         """Return what is wrong with a program's replicas, such as "keeps restarting", or ""."""
         return unit_health.fault(self._installation.files, name)

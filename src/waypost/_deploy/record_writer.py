@@ -112,9 +112,13 @@ class RecordWriter:
 
     def place_running_versions(self) -> None:
         """Place the old versions that keep running, which an interrupted deploy may have missed."""
+        # The machines have rewritten their units since the survey, perhaps with another build.
+        accepted = {name: machine.accepted() for name, machine in self._fleet.machines.items()}
         for step in self._plan.steps:
             for machine in step.running_old_version:
-                self._place(step, machine, step.old[machine])
+                version = step.old[machine]
+                build = accepted[machine].get(step.name, version).build
+                self._place(step, machine, replace(version, build=build))
         self._write()
 
     def refresh(self) -> None:

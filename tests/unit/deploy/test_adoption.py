@@ -10,6 +10,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.support.paths import SAMPLES
 from tests.unit.deploy import sample
@@ -84,6 +85,8 @@ def test_kept_units_get_the_new_build_and_keep_their_ports(old: Fleet) -> None:
         assert command[0] == "/python/python"
         assert "--confirmation" in command
 
+    assert old.registry.record is not None
+    assert old.registry.record.programs["db"].machines["m1"].build == old.build
     (saved,) = old.m1.private.glob("db@*.toml")
     assert "run.mtls" not in saved.read_text()
 
@@ -123,6 +126,17 @@ def test_first_deploy_can_be_a_rollback_or_a_restart(old: Fleet) -> None:
     assert old.deploy("r1"), old.output
     assert "This is an earlier release" in old.output[0]
     assert started(old) == {"api", "mail", "report"}
+
+
+def test_earlier_folder_whose_path_is_unknown_is_a_rollback(old: Fleet) -> None:
+    # As with /srv/DATE/app, the name in a version does not lead to its folder.
+    assert old.deploy("r2"), old.output
+    assert old.registry.record is not None
+    old.registry.record = replace(old.registry.record, releases=old.registry.record.releases[1:])
+    (old.m1.private / "record.json").unlink()
+
+    assert old.deploy("r1"), old.output
+    assert "This is an earlier release" in old.output[0]
 
 
 def test_rejection_and_its_migration_are_remembered(old: Fleet) -> None:
