@@ -14,7 +14,7 @@ from waypost._cli import exits, output
 from waypost._cli.machine_options import chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
 from waypost._deploy import connection
-from waypost._deploy.coordinator import Deploy, DeployOptions
+from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._os.terminal import visible, warn
 from waypost._protocol.native.applications import short_name
 

@@ -1,4 +1,4 @@
-"""The ``waypost exec`` command. ``_deploy/one_off_unit.py`` has an overview.
+"""The ``waypost exec`` command. ``_deploy/operate/one_off_unit.py`` has an overview.
 
 This module is the user's side. It opens a channel to a machine, and enters a deployed program,
 which makes the machine start a systemd unit with that program's surroundings. It then sends the
@@ -23,8 +23,9 @@ from waypost._cli.machine_options import (
     program_namespace_option,
     targets_in,
 )
-from waypost._deploy import one_off_unit
-from waypost._deploy.channel import (
+from waypost._deploy.connection import Lost
+from waypost._deploy.operate import one_off_unit
+from waypost._deploy.operate.channel import (
     CHUNK_BYTES,
     Channel,
     Enter,
@@ -41,8 +42,7 @@ from waypost._deploy.channel import (
     serve_standard_streams,
     write_all,
 )
-from waypost._deploy.connection import Lost
-from waypost._deploy.inventory import DeployedProgram, Selection, not_found
+from waypost._deploy.operate.inventory import DeployedProgram, Selection, not_found
 from waypost._os.terminal import warn
 from waypost.errors import WaypostError
 

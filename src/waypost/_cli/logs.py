@@ -26,8 +26,8 @@ from waypost._cli.machine_options import (
     targets_in,
 )
 from waypost._cli.options import is_json_chosen, json_option, parse_local_time
-from waypost._deploy import journal
-from waypost._deploy.channel import (
+from waypost._deploy.operate import journal
+from waypost._deploy.operate.channel import (
     Channel,
     Inventory,
     LogLine,
@@ -36,7 +36,7 @@ from waypost._deploy.channel import (
     open_channel,
     serve_standard_streams,
 )
-from waypost._deploy.inventory import not_found
+from waypost._deploy.operate.inventory import not_found
 from waypost._os.terminal import visible, warn
 from waypost.errors import WaypostError
 

@@ -1,24 +1,13 @@
 """Releases an application on machines with systemd, which runs the programs.
 
-``waypost deploy`` starts one process of itself on each machine, and calls that process's
-``Machine`` through ``connection``. Only these processes use the release folder, systemd and the
-registry. ``messages`` has the values that they exchange.
+The folders are named after where their code runs:
 
-On the user's side, ``coordinator`` has the course of a whole deploy. ``fleet`` locks and surveys
-the machines, and ``record`` reads the application's history. ``plan`` turns both into one step for
-each program, whose versions ``versioning`` names, and ``schedule`` decides when a step begins.
-``release`` performs it, ``reporting`` shows it, and ``record_writer`` records it with
-``placements`` and ``record_limits``. ``trials`` watches the new versions, ``health_checks`` the
-accepted ones, and ``withdrawal`` ends a deploy that has failed.
+- ``planning`` runs in the user's ``waypost deploy``. It decides, and touches no file or unit.
+- ``on_machine`` runs as root, in a process that the command starts on each machine. Only that
+  process uses the release folder, systemd and the registry.
+- ``operate`` has both sides of ``waypost exec`` and ``waypost logs``.
 
-``adoption`` and ``migration`` take over an application that has no record yet, because an early
-build has deployed it.
-
-On a machine, ``survey`` reads and checks the release folder, and ``manifests`` notices when its
-files change. ``installation`` manages the ``units`` through ``systemctl`` and ``systemd_host``,
-divided into ``trial_units``, ``accepted_programs`` and ``leftovers``. These use ``unit_files``,
-``conflicts``, ``replica_settings`` and ``unit_stopper``. ``state`` has the machine's other files,
-and ``locks`` keeps deploys apart. After the ``registry_checks``, ``registry`` applies the file in
-the stages of ``stages`` through ``entry_client``, and waits for the ``enforcement`` of mutual TLS.
-It judges new versions through ``rollouts`` and ``verdicts``.
+They share the modules beside this file. ``connection`` reaches a machine, and ``messages`` has the
+values of a deploy that travel there. ``units``, ``state`` and ``manifests`` describe the files on a
+machine, and ``systemctl`` and ``systemd_host`` change it.
 """

@@ -23,7 +23,7 @@ from typing import IO, Any, Final, cast, get_type_hints
 import msgspec
 
 import waypost
-from waypost._deploy.machine import Machine
+from waypost._deploy.on_machine.machine import Machine
 from waypost.errors import Invalid, Rejected, Unavailable, WaypostError
 
 SERVE_OPTION: Final = "--as-machine"

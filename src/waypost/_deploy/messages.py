@@ -24,7 +24,12 @@ import msgspec
 
 from waypost._application.programs import ProgramKind
 from waypost._deploy.manifests import Comparison
-from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX, ApplicationRecord
+from waypost._protocol.native.applications import (
+    MACHINE_REPLICAS_MAX,
+    ApplicationRecord,
+    environment_of,
+)
+from waypost.errors import Invalid
 
 STEADY_S: Final = 10.0
 """How long a worker must stay up. Most faults of a configuration show within seconds."""
@@ -263,3 +268,15 @@ def label_in(version: str) -> str:
 def job_key_of(version: str, folder: str) -> str:
     """Return what a one-time job runs once for. ``version`` is "" if its table has none."""
     return f"version {version}" if version else folder
+
+
+def namespace_change(source: str, old: str, new: str) -> Invalid:
+    """Return the error for a file whose namespace differs from that of its deployed programs."""
+    environment = environment_of(source)
+    option = f" --namespace {environment}" if environment else ""
+    return Invalid(
+        f"{source} is deployed in the namespace {old or '/'}, but this file would put it into "
+        f"{new or '/'}. If this is another application, give it another source. To change the "
+        f"namespace, first run 'waypost deploy{option} --remove' with the current folder, which "
+        "keeps the data."
+    )

@@ -86,6 +86,11 @@ def account_of(source: str, program: str) -> str:
     return f"{source}-{program}"
 
 
+def title_of(namespace: str, name: str) -> str:
+    """Return the word for a program on a command line."""
+    return f"{namespace}/{name}" if namespace else name
+
+
 def data_folder(account: str) -> PurePosixPath:
     return PurePosixPath("/var/lib", account)
 

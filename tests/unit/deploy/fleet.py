@@ -19,20 +19,13 @@ import pytest
 from tests.unit.deploy.host import Host
 from waypost._application import program_checks
 from waypost._client import machine_tokens
-from waypost._deploy import (
-    accepted_programs,
-    locks,
-    machine,
-    survey,
-    systemctl,
-    systemd_host,
-    trial_units,
-)
+from waypost._deploy import systemctl, systemd_host
 from waypost._deploy.connection import Lost
-from waypost._deploy.context import Clock
-from waypost._deploy.coordinator import Deploy, DeployOptions
-from waypost._deploy.machine import Machine
 from waypost._deploy.messages import Outcome, Verdict
+from waypost._deploy.on_machine import accepted_programs, locks, machine, survey, trial_units
+from waypost._deploy.on_machine.machine import Machine
+from waypost._deploy.planning.context import Clock
+from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
 from waypost.errors import Rejected, Unauthenticated, Unavailable
 

@@ -19,7 +19,8 @@ import waypost
 from tests.support.paths import SAMPLES
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import database, job, service, timer, worker
-from waypost._deploy import digests, manifests
+from waypost._deploy import manifests
+from waypost._deploy.on_machine import digests
 from waypost._deploy.state import MachineState
 from waypost._supervisor import standing
 

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from tests.support.paths import SAMPLES
 from tests.unit.deploy import sample
 from tests.unit.deploy.fleet import Fleet
-from waypost._deploy import migration
-from waypost._deploy.inventory import programs_on
-from waypost._deploy.one_off_unit import start_command
+from waypost._deploy.on_machine import migration
+from waypost._deploy.operate.inventory import programs_on
+from waypost._deploy.operate.one_off_unit import start_command
 from waypost._protocol.native.applications import ApplicationRecord, RecordedRelease
 from waypost.errors import Invalid, Rejected
 

@@ -17,9 +17,10 @@ import pytest
 
 import waypost
 from tests.support.waiting import TIMEOUT_S
-from waypost._deploy import channel, connection
-from waypost._deploy.machine import Machine
+from waypost._deploy import connection
 from waypost._deploy.messages import Beginning, Trial
+from waypost._deploy.on_machine.machine import Machine
+from waypost._deploy.operate import channel
 from waypost.errors import Denied, Invalid, Rejected
 
 GREETING = f"waypost deploy {waypost.__version__}\n".encode()

@@ -9,16 +9,16 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import job, service, timer, worker
 from waypost._cli.machine_options import chosen_programs
-from waypost._deploy.channel import Channel, Heartbeat, LogLine, LogQuery, Output
 from waypost._deploy.connection import Lost
-from waypost._deploy.inventory import (
+from waypost._deploy.operate.channel import Channel, Heartbeat, LogLine, LogQuery, Output
+from waypost._deploy.operate.inventory import (
     DeployedProgram,
     Selection,
     not_found,
     programs_on,
 )
-from waypost._deploy.journal import LineFilter, entries_in
-from waypost._deploy.one_off_unit import start_command
+from waypost._deploy.operate.journal import LineFilter, entries_in
+from waypost._deploy.operate.one_off_unit import start_command
 from waypost.errors import Invalid, Rejected
 
 PRODUCTION = DeployedProgram("shop", "", "api")

@@ -8,9 +8,9 @@ from msgspec.structs import replace
 
 from tests.unit.deploy.histories import History
 from tests.unit.deploy.oracle import Violation
-from waypost._deploy import plan, record_writer
-from waypost._deploy.release import Releaser
-from waypost._deploy.schedule import Schedule
+from waypost._deploy.planning import plan, record_writer
+from waypost._deploy.planning.release import Releaser
+from waypost._deploy.planning.schedule import Schedule
 from waypost._deploy.state import MachineState
 from waypost._protocol.native import applications
 from waypost._protocol.native.applications import (

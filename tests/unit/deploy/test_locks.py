@@ -12,9 +12,9 @@ from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
 from tests.unit.deploy.tables import service
 from waypost._application import program_checks
-from waypost._deploy import locks
-from waypost._deploy.locks import ApplicationLock
-from waypost._deploy.machine import Machine
+from waypost._deploy.on_machine import locks
+from waypost._deploy.on_machine.locks import ApplicationLock
+from waypost._deploy.on_machine.machine import Machine
 from waypost.errors import Rejected
 
 HOLDER = "r0 by bob, since noon"

@@ -22,10 +22,11 @@ from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
 from waypost._application.files import read_configuration
 from waypost._client.admin import request_configuration
-from waypost._deploy import enforcement, entry_client
+from waypost._deploy import enforcement
 from waypost._deploy.messages import Outcome, Verdict
-from waypost._deploy.registry import DeployRegistry
-from waypost._deploy.survey import ReleaseFolder
+from waypost._deploy.on_machine import entry_client
+from waypost._deploy.on_machine.registry import DeployRegistry
+from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import (

@@ -12,13 +12,13 @@ from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
 from tests.unit.deploy.tables import service
 from waypost._deploy import units
-from waypost._deploy.installation import Installation
-from waypost._deploy.inventory import programs_on
 from waypost._deploy.manifests import Comparison
-from waypost._deploy.one_off_unit import start_command
+from waypost._deploy.on_machine.installation import Installation
+from waypost._deploy.on_machine.survey import read_release
+from waypost._deploy.on_machine.volumes import Volumes
+from waypost._deploy.operate.inventory import programs_on
+from waypost._deploy.operate.one_off_unit import start_command
 from waypost._deploy.state import FORMAT, MachineState, stored_owners
-from waypost._deploy.survey import read_release
-from waypost._deploy.volumes import Volumes
 from waypost._protocol.native.applications import ApplicationRecord, supersession_of
 from waypost._supervisor import standing
 from waypost.errors import Rejected

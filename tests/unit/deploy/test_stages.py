@@ -2,8 +2,8 @@
 
 import pytest
 
-from waypost._deploy import stages
-from waypost._deploy.stages import Entries
+from waypost._deploy.on_machine import stages
+from waypost._deploy.on_machine.stages import Entries
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker

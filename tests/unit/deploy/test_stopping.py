@@ -7,7 +7,7 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import record_of
 from tests.unit.deploy.tables import database, service, worker
-from waypost._deploy import unit_stopper
+from waypost._deploy.on_machine import unit_stopper
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import may_run, record_of, started
 from tests.unit.deploy.tables import database, job, service
-from waypost._deploy.machine import Machine
 from waypost._deploy.manifests import Comparison
 from waypost._deploy.messages import TEXT_CHARS_MAX, AcceptedVersion, Beginning, Survey
+from waypost._deploy.on_machine.machine import Machine
 from waypost._protocol.native.applications import ApplicationRecord
 from waypost.errors import Invalid, Rejected
 

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from waypost._cli import exits
 from waypost._cli.client_log import log_warnings
 from waypost._cli.proxy import serving
-from waypost._deploy.channel import Channel, Exit, Failure, Output, Ready, Start
-from waypost._deploy.one_off_process import OneOffProcess
+from waypost._deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
+from waypost._deploy.operate.one_off_process import OneOffProcess
 from waypost._lifecycle.sockets import loopback_users
 from waypost._proxy.outbound.upstreams import Upstream
 from waypost._supervisor.child import NOT_EXECUTABLE, NOT_FOUND

@@ -1,0 +1,186 @@
+"""Describes and starts the accepted versions of one application's programs on this machine.
+
+A version is *accepted* once a deploy has found it healthy. The program's systemd *target* then
+describes the version, and lists the units that a boot starts. A program is *damaged* if the files
+in the release folder of its accepted version have changed since then.
+
+A version's *confirmation* is a file with the number of the latest deploy that wanted the version to
+run here. The running program compares that number with the application's record in the registry,
+and stops if a later deploy has replaced or moved it.
+
+A *one-time job* (``runs_once``) is a job without a schedule. No boot starts it, so its accepted
+version needs neither a confirmation nor its release folder.
+"""
+
+from collections.abc import Collection
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from waypost._deploy import systemd_host as host
+from waypost._deploy import units
+from waypost._deploy.messages import AcceptedVersion
+from waypost._deploy.on_machine import migration
+from waypost._deploy.on_machine.locks import machine_lock
+from waypost._deploy.on_machine.replica_settings import ReplicaSettings
+from waypost._deploy.on_machine.survey import ReleaseFolder
+from waypost._deploy.on_machine.unit_files import UnitFiles
+from waypost._deploy.on_machine.unit_stopper import tell
+from waypost._deploy.state import MachineState
+from waypost._deploy.systemctl import states_of, systemctl
+from waypost._protocol.exact_version import exact_version
+from waypost._protocol.native.applications import Confirmation
+
+
+class AcceptedPrograms:
+    """The programs that have an accepted version here. Each call reads the unit files again."""
+
+    def __init__(
+        self,
+        release: ReleaseFolder,
+        machine: str,
+        root: Path,
+        files: UnitFiles,
+        state: MachineState,
+        settings: ReplicaSettings,
+    ) -> None:
+        self._release = release
+        self._source = release.source
+        self._machine = machine
+        self._root = root
+        self._files = files
+        self._state = state
+        self._settings = settings
+
+    # Reading
+
+    def versions(self) -> dict[str, AcceptedVersion]:
+        """Return the accepted version of each program."""
+        return self._files.accepted()
+
+    def confirming_deploys(self) -> dict[str, int]:
+        """Return the number of the deploy in each accepted version's confirmation, by program."""
+        numbers = dict[str, int]()
+        for name, accepted in self.versions().items():
+            if confirmation := self._state.confirmation(name, accepted.version):
+                numbers[name] = confirmation.deploy
+        return numbers
+
+    def folders(self) -> list[str]:
+        """Return the release folders that a boot needs."""
+        versions = self.versions().values()
+        return sorted({accepted.folder for accepted in versions if not accepted.runs_once})
+
+    def folders_of_others(self) -> list[str]:
+        """Return the folders beside this release from which other applications run."""
+        folders = set[Path]()
+        for _, mark in self._files.all_marks():
+            is_foreign = mark.source != self._source
+            if is_foreign and mark.accepted and not mark.accepted.runs_once:
+                folders.add(Path(mark.accepted.folder))
+
+        return [str(folder) for folder in folders if folder.parent == self._release.path.parent]
+
+    def damaged(self) -> tuple[str, ...]:
+        """Return the programs whose release folders have changed since they were accepted."""
+        manifests = self._state.manifests
+
+        names = list[str]()
+        for name, accepted in self.versions().items():
+            if accepted.runs_once:
+                continue
+            if not manifests.holds_release(Path(accepted.folder), accepted.revision):
+                names.append(name)
+        return tuple(names)
+
+    def undamaged_versions(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
+        """Return the accepted versions of some programs, without the damaged programs."""
+        undamaged = set(names).difference(self.damaged())
+        return {name: accepted for name, accepted in self.versions().items() if name in undamaged}
+
+    # Changing
+
+    def write_target(self, name: str, accepted: AcceptedVersion) -> None:
+        text = units.target_text(self._source, name, accepted, self._release.namespace)
+        host.write_file(self._files.directory / self._files.target(name), text)
+
+    def rewrite_units(self, name: str) -> None:
+        """Write the units of a version that stays as this build would, for their next start."""
+        prerequisites = self._release.specs[name].prerequisites  # They are not part of a version.
+        accepted = replace(self.versions()[name], prerequisites=prerequisites)
+        marks = self._files.marks()
+        unit_names = units.replica_names(
+            self._files.account(name), accepted.version, accepted.replicas
+        )
+
+        has_format_1 = not accepted.build
+        if has_format_1:
+            mark = marks.get(unit_names[0])
+            if mark and migration.ignores_its_port(self._release.programs[name], mark):
+                tell(
+                    f"{self._machine}: {name} does not listen on $PORT, so its units keep the "
+                    "earlier build of Waypost. Add its port to its table, as in port = 5432."
+                )
+                return
+            self._settings.save_files(name, accepted.version)  # They may have a key that is gone.
+
+        with machine_lock(self._root):  # A unit whose file was deleted gets new ports.
+            for number, unit in enumerate(unit_names, 1):
+                own_ports = marks[unit].ports if unit in marks else ()
+                spec = self._settings.unit_spec(name, accepted, unit, number, own_ports)
+                self._state.store_owner(spec.mark)
+                self._settings.write_permanent_unit(unit, spec)
+        self.write_target(name, replace(accepted, build=exact_version()))
+
+    def confirm(self, name: str, accepted: AcceptedVersion, deploy: int) -> None:
+        """Write a version's confirmation with a deploy's number, and create its data folder."""
+        if accepted.has_data:
+            # A later deploy expects the folder to exist, even for a job that has never run.
+            folder = units.data_folder(self._files.account(name)).relative_to("/")
+            (self._root / folder).mkdir(0o700, exist_ok=True)
+
+        if not accepted.runs_once:
+            confirmation = Confirmation(
+                source=self._source,
+                program=name,
+                machine=self._machine,
+                version=accepted.version,
+                deploy=deploy,
+            )
+            self._state.store_confirmation(confirmation)
+
+    def start(self, names: Collection[str]) -> None:
+        """Start some programs as a boot would, and raise an error if systemd fails to."""
+        for name, accepted in self.versions().items():
+            if name in names:
+                booted = self._files.booted_units(name, accepted)
+                systemctl("start", [self._files.target(name), *booted])
+
+    def try_start(self, names: Collection[str]) -> list[str]:
+        """Start the undamaged programs among ``names``, and ignore failures.
+
+        Returns:
+            The programs that had a unit that was not running.
+        """
+        started = list[str]()
+        for name, accepted in self.undamaged_versions(names).items():
+            booted = self._files.booted_units(name, accepted)
+            if any(state.has_ended for state in states_of(booted).values()):
+                started.append(name)
+
+            # Ignore a failed start, because this deploy may bring the fix for it.
+            systemctl("start", [self._files.target(name), *booted], check=False)
+        return started
+
+    def restart_for_token(self, name: str) -> bool:
+        """Restart a program, so that it reads its new token, and return True.
+
+        Return False without a restart if the program is a job, is damaged, or is not accepted.
+        """
+        accepted = self.undamaged_versions([name]).get(name)
+        if accepted is None or accepted.kind == "job":
+            return False
+
+        # systemd copies a credential only at the start. The deploy later checks the result.
+        systemctl("try-restart", self._files.booted_units(name, accepted), check=False)
+        return True

@@ -1,0 +1,244 @@
+"""Changes which versions of one application's programs are installed on this machine.
+
+Each replica of a program is a systemd unit, which is in one of three states:
+
+- *On trial*: this deploy has started it for a new version, and a boot would not start it.
+- *Accepted*: a deploy has found its version healthy, and has listed the unit in the program's
+  systemd *target*, so that a boot starts it.
+- *Leftover*: it is neither of these, like the unit of a replaced version.
+
+Each deploy begins by removing the leftovers, so an interrupted deploy needs no other repair.
+
+To *confirm* an accepted version means to store this deploy's number for it. A running program stops
+by itself if the registry shows that a deploy with a higher number has replaced or moved it.
+"""
+
+from collections.abc import Collection
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from waypost._deploy import systemd_host as host
+from waypost._deploy import units
+from waypost._deploy.messages import AcceptedVersion, Beginning, Inheritance, LocalSpec
+from waypost._deploy.on_machine import conflicts, env_files, migration
+from waypost._deploy.on_machine.accepted_programs import AcceptedPrograms
+from waypost._deploy.on_machine.leftovers import Leftovers
+from waypost._deploy.on_machine.replica_settings import ReplicaSettings
+from waypost._deploy.on_machine.survey import ReleaseFolder, local_spec_of
+from waypost._deploy.on_machine.trial_units import TrialUnits
+from waypost._deploy.on_machine.unit_files import UnitFiles
+from waypost._deploy.on_machine.unit_stopper import UnitStopper, tell
+from waypost._deploy.on_machine.volumes import Volumes
+from waypost._deploy.state import MachineState
+from waypost._deploy.systemctl import states_of, systemctl
+from waypost._protocol.native.applications import environment_of
+
+
+class Installation:
+    """Moves the units of a release between their states. The machine's files are below ``root``.
+
+    A deploy calls ``begin`` once. For each program that changes, it calls ``start_trial`` and then
+    ``accept``. The old units then stop in the background, and the deploy polls ``finish_stop``
+    until they have ended. After a failure, it calls ``end_trials`` and ``withdraw`` to return to
+    the accepted versions.
+
+    Attributes:
+        files: The application's unit files.
+        state: The application's other files on this machine.
+        accepted: Describes and starts the accepted versions.
+        trials: Starts and inspects the units on trial.
+        leftovers: Finds and removes the leftovers.
+    """
+
+    def __init__(self, release: ReleaseFolder, machine: str, root: Path) -> None:
+        self._release = release
+        self._source = release.source
+        self._machine = machine
+
+        self.files = UnitFiles(root, release.source)
+        self.state = MachineState(root, release.source)
+        self._volumes = Volumes(release, root)
+        self._stopper = UnitStopper(self.files, machine, root)
+
+        settings = ReplicaSettings(release, machine, self.files, self.state, self._volumes)
+        self.accepted = AcceptedPrograms(release, machine, root, self.files, self.state, settings)
+        self.trials = TrialUnits(
+            release, root, self.files, self.state, settings, self._volumes, self._stopper
+        )
+        self.leftovers = Leftovers(
+            self.files, self._stopper, self.state, self._volumes, self.trials.unit_names
+        )
+
+        # ``begin`` sets the remaining attributes.
+        self._deploy = 0
+        """The number of this deploy."""
+        self._revision = 0
+        """The revision of the release folder, which grows when its files change."""
+        self._leaving_with_data = set[str]()
+        """The accepted programs with data that the release no longer places on this machine."""
+
+    # Before the first change
+
+    def check(self) -> None:
+        """Raise an error if a program would take a name or a port that is not its own."""
+        conflicts.check_programs(self._release, self.files)
+        self._volumes.check()
+
+    def inheritance(self) -> Inheritance:
+        """Return what this machine remembers of the deploys that wrote no record."""
+        return self.state.inheritance() or migration.read_inheritance(self.files, self.state)
+
+    def local_spec(self, name: str) -> LocalSpec:
+        """Return a program's settings, with the state of its user and its folders here."""
+        has_data_folder = self.files.exists(units.data_folder(self.files.account(name)))
+        spec = local_spec_of(self._release, name, has_data_folder=has_data_folder)
+        return replace(
+            spec,
+            has_user=conflicts.has_user(self._source, name),
+            missing_volumes=self._volumes.missing(name),
+        )
+
+    # The beginning of a deploy
+
+    def begin(self, beginning: Beginning, version_key: str) -> None:
+        """Prepare the machine, undo an interrupted deploy, and confirm the programs that stay.
+
+        ``version_key`` is the secret for the hashes in the names of versions, which is stored for
+        later deploys. It is "" on a machine without an admin's access to the registry.
+        """
+        self._deploy = beginning.deploy
+        self._revision = beginning.revision
+
+        self.state.create(version_key, self.inheritance())
+        self._update_manifests(beginning)
+        env_files.make_private(self._release.path, environment_of(self._source))
+        self._create_users()
+        self._create_volumes()
+
+        with_data = {name for name, version in self.accepted.versions().items() if version.has_data}
+        self._leaving_with_data = with_data.difference(self._release.programs)
+
+        for name in beginning.kept:
+            self.accepted.rewrite_units(name)
+        self.leftovers.remove(program=None)  # This also makes systemd read the rewritten units.
+
+        versions = self.accepted.versions()
+        for name in beginning.staying:
+            self.accepted.confirm(name, versions[name], self._deploy)
+
+    def _update_manifests(self, beginning: Beginning) -> None:
+        """Store the hashes of the release's files, and delete those that no deploy can need."""
+        self.state.manifests.store(self._release.path, beginning.revision)
+
+        known_folders = *beginning.folders, *self.accepted.folders(), str(self._release.path)
+        unique_folders = dict.fromkeys(Path(folder) for folder in known_folders)
+        self.state.manifests.prune(list(unique_folders))
+
+    def _create_users(self) -> None:
+        for name in self._release.programs:
+            account = self.files.account(name)
+            comment = conflicts.user_comment(self._source, name)
+            host.ensure_user(account, comment, str(units.cache_folder(account)))
+
+    def _create_volumes(self) -> None:
+        self._volumes.create()
+        if hidden := self._volumes.hidden_files():
+            tell(
+                f"{self._machine}: A volume hides the release's {hidden[0]}, because only a new "
+                "volume gets the release's files. Copy it into the volume, or move it elsewhere."
+            )
+
+    # Changing one program
+
+    def start_trial(self, name: str, version: str, job_key: str) -> None:
+        """Start a new version. ``job_key`` is "" unless the program is a job without a schedule."""
+        self.trials.start(name, version, job_key=job_key, revision=self._revision)
+
+    def accept(self, name: str) -> AcceptedVersion:
+        """Make a trial permanent, and begin to stop the program's other units."""
+        version = self.trials.write_permanent_units(name)
+
+        # The user has just copied the folder here. The next boot needs it, so write it to disk.
+        host.run("sync", "--file-system", version.folder)
+        self.accepted.confirm(name, version, self._deploy)
+
+        self.files.enable(self.files.target(name))
+        self.accepted.write_target(name, version)
+        self.trials.end_as_accepted(name)
+
+        self._stopper.begin_stop(self.leftovers.prepare_removal(name))
+        self.accepted.start([name])
+        return version
+
+    def suspend(self, name: str) -> None:
+        """Begin to stop a program that moves to another machine. Its units stay accepted."""
+        self._stopper.begin_stop(self.files.booted_units(name, self.accepted.versions()[name]))
+
+    def resume(self, names: Collection[str]) -> None:
+        """Confirm and start accepted programs that this deploy or an earlier one has stopped."""
+        for name in names:
+            self.accepted.confirm(name, self.accepted.versions()[name], self._deploy)
+        self.accepted.start(names)
+
+    def remove(self, name: str) -> None:
+        """Begin to remove a program, but neither its data nor the user that owns the data."""
+        target = self.files.target(name)
+        systemctl("stop", [target])  # This does not wait for its units.
+        for file in (
+            self.files.directory / target,
+            self.files.boot_link(target),
+            self.state.token_file(name),
+        ):
+            file.unlink(missing_ok=True)
+        self._stopper.begin_stop(self.leftovers.prepare_removal(name))
+
+    def finish_stop(self, name: str) -> list[str]:
+        """Return the versions of a program that are still stopping. If none is, clean up."""
+        states = states_of(sorted(self._stopper.draining.get(name, ())))
+        stopping = [unit for unit, state in states.items() if state.is_stopping]
+        if stopping:
+            marks = self.files.marks()
+            return [marks[unit].version for unit in stopping]
+
+        # Somebody may have started a suspended unit again by hand, so make sure that it is stopped.
+        leftovers = self.leftovers.find(name)
+        suspended = sorted(unit for unit in states if unit not in leftovers)
+        self._stopper.stop(suspended)
+
+        self._stopper.draining.pop(name, None)
+        self.leftovers.remove(name)
+        return []
+
+    # The end of a deploy
+
+    def end_trials(self) -> list[str]:
+        """Begin to stop all trials, and return the programs that need ``finish_stop``."""
+        self.trials.forget_all()
+
+        # Jobs are skipped, because a deploy never interrupts a job's run. ``withdraw`` later
+        # removes those of their units that are no longer needed.
+        leftovers = self.leftovers.find(program=None)
+        jobs = {mark.program for mark in leftovers.values() if mark.runs_to_end}
+        units_to_stop = [unit for unit, mark in leftovers.items() if mark.program not in jobs]
+        self._stopper.begin_stop(units_to_stop)
+        return sorted(name for name in self._stopper.draining if name not in jobs)
+
+    def withdraw(self) -> None:
+        """Remove all trials, and start the accepted versions again."""
+        self.trials.forget_all()
+        self.leftovers.remove(program=None)
+
+        # A program that leaves with its data is not started. The user may have stopped it in order
+        # to copy that data to its new machine.
+        names = self.accepted.versions().keys() - self._leaving_with_data
+        self.accepted.start(self.accepted.undamaged_versions(names))
+
+        # The old units that had to stop for a trial run again, even if their folder has changed.
+        systemctl("start", sorted(self.trials.displaced_units()), check=False)
+
+    def remove_remains(self) -> None:
+        """Delete the last units, saved files and tokens, once all programs have been removed."""
+        self._stopper.delete(list(self.leftovers.find(program=None)))
+        self.state.keep_only(())
+        self.state.delete_tokens()

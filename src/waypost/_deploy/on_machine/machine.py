@@ -1,0 +1,390 @@
+"""The operations that ``waypost deploy`` can request from a machine, where they run as root.
+
+A new version of a program first runs as a *trial*. If the deploy finds it healthy, the version is
+*accepted*, so that a boot starts it. The *record* is the registry's account of the application's
+deploys. A deploy sends its requests in this order:
+
+1. ``open_release``, ``lock`` and ``survey``, which change no program.
+2. ``begin``.
+3. For each program: ``start``, ``trial`` until the result is known, ``accept``, and ``finish_stop``
+   until the old version has stopped.
+4. After a failure: ``end_trials``, ``finish_stop`` and ``withdraw``.
+
+A machine that runs a registry node has an admin's access to the registry. Any other machine uses
+the token in ``TOKEN_FILE``, which normally only lets it obtain the tokens of its own programs.
+"""
+
+import asyncio
+import hashlib
+import time
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from waypost._client import machine_tokens
+from waypost._deploy import systemd_host
+from waypost._deploy.messages import (
+    AcceptedVersion,
+    Beginning,
+    OngoingRun,
+    Outcome,
+    Survey,
+    Trial,
+    Verdict,
+)
+from waypost._deploy.on_machine import migration, unit_health
+from waypost._deploy.on_machine.installation import Installation
+from waypost._deploy.on_machine.locks import ApplicationLock
+from waypost._deploy.on_machine.registry import DeployRegistry
+from waypost._deploy.on_machine.survey import ReleaseFolder, read_release
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    ApplicationState,
+    Departure,
+    short_name,
+)
+from waypost._server.transport.operator_socket import find_operator_connection_string
+from waypost.errors import Denied, Rejected, Unauthenticated
+
+TOKEN_FILE: Final = Path("/etc/waypost.token")
+"""The secret of a machine without a node."""
+_VERSION_KEY_PURPOSE: Final = "deploy"
+"""Derives the key for the hashes in versions from the cluster secret."""
+_NODE_PROOF_PURPOSE: Final = "copy of"
+"""Derives the secret with which a machine proves that it has a node, and may be trusted."""
+
+
+class _Access(NamedTuple):
+    """This machine's rights in the registry."""
+
+    is_admin: bool = False
+    token_holder: str = ""
+    """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
+
+
+class Machine:
+    """This machine. Each public method is a request, and an argument ``name`` is a program.
+
+    ``open_release`` sets ``_release`` and ``_installation``. ``survey`` sets ``_server``, and on a
+    machine with an admin's access also ``_registry`` and ``_version_key``.
+    """
+
+    _release: ReleaseFolder
+    _installation: Installation
+    _registry: DeployRegistry
+
+    def __init__(self, host_name: str, root: Path = Path("/")) -> None:
+        self._name = short_name(host_name)
+        self._root = root
+
+        self._server = ""
+        """The connection string for the registry, or "" if this machine needs none."""
+        self._version_key = ""
+        """The secret for the hashes in versions, or "" unless this machine is an admin."""
+        self._has_begun = False
+        """Whether ``begin`` was called and ``withdraw`` was not, so that trials may exist."""
+        self._lock: ApplicationLock | None = None
+
+    # Preparing a deploy
+
+    def open_release(self, folder: str, environment: str = "", is_removal: bool = False) -> str:
+        """Read and check this machine's copy of the release, and return the machine's name."""
+        systemd_host.require_systemd()
+        self._release = read_release(folder, self._name, environment, is_removal=is_removal)
+        self._installation = Installation(self._release, self._name, self._root)
+        return self._name
+
+    def lock(self, description: str) -> None:
+        """Keep other deploys away until ``close``. Their error shows this one's description."""
+        self._lock = ApplicationLock(self._root, self._release.source)
+        self._lock.acquire(description, self._name)
+
+    def survey(self) -> Survey:
+        """Check and describe the machine, and find out how it can access the registry."""
+        release = self._release
+        installation = self._installation
+        inheritance = installation.inheritance()
+        installation.check()
+        self._server = self._find_server()
+        access = self._check_access()
+
+        survey = Survey(
+            source=release.source,
+            folder=str(release.path),
+            file_digest=hashlib.sha256(release.text.encode()).hexdigest(),
+            comparison=installation.state.manifests.compare(release.path),
+            specs=release.specs,
+            local={name: installation.local_spec(name) for name in release.programs},
+            unused_variables=release.unused_variables,
+            accepted=installation.accepted.versions(),
+            confirming_deploys=installation.accepted.confirming_deploys(),
+            damaged=installation.accepted.damaged(),
+            unrecorded_runs=installation.leftovers.unrecorded_runs(),
+            token_holder=access.token_holder,
+            namespace=release.namespace,
+            inheritance=inheritance,
+            is_folder_old=migration.predates(release.path, inheritance),
+        )
+        if not access.is_admin:
+            return survey
+
+        self._registry = DeployRegistry(self._server, release)
+        # The stored key keeps the versions the same after a rotation of the cluster secret.
+        self._version_key = installation.state.key() or self._registry.secret_for(
+            _VERSION_KEY_PURPOSE
+        )
+        return replace(
+            survey,
+            version_key=self._version_key,
+            node_proof=self._registry.secret_for(_NODE_PROOF_PURPOSE),
+            nodes=asyncio.run(self._registry.count_nodes()),
+            time_ms=time.time_ns() // 1_000_000,
+            record_copy=installation.state.record_copy(),
+        )
+
+    def begin(self, beginning: Beginning) -> dict[str, str]:
+        """Undo an interrupted deploy, obtain the missing tokens, and run the accepted programs.
+
+        Returns:
+            The cause of each start or restart, such as "was not running", by program.
+        """
+        self._has_begun = True
+        self._installation.begin(beginning, self._version_key)
+
+        causes = dict[str, str]()
+        for name in self._release.programs:
+            is_new = asyncio.run(self._provide_token(name))
+            if is_new and self._installation.accepted.restart_for_token(name):
+                causes[name] = "needed a new token"
+
+        for name in self._installation.accepted.try_start(beginning.staying):
+            causes[name] = "was not running"
+        return causes
+
+    # Trying a new version
+
+    def start(self, name: str, version: str, job_key: str) -> None:
+        """Start a trial. ``job_key`` is "" unless the program is a job without a schedule."""
+        self._installation.start_trial(name, version, job_key)
+
+    def trial(self, name: str) -> Trial:
+        """Return the state of the replicas on trial."""
+        return self._installation.trials.status(name)
+
+    def last_output(self, name: str) -> list[str]:
+        """Return the last lines that a replica on trial has logged."""
+        return self._installation.trials.last_output(name)
+
+    def accept(self, name: str) -> AcceptedVersion:
+        """Make a trial permanent, and begin to stop the old version."""
+        return self._installation.accept(name)
+
+    # Inspecting the accepted versions
+
+    def accepted(self) -> dict[str, AcceptedVersion]:
+        return self._installation.accepted.versions()
+
+    def fault(self, name: str) -> str:
+        """Return what is wrong with a program's replicas, such as "keeps restarting", or ""."""
+        return unit_health.fault(self._installation.files, name)
+
+    def is_starting(self, name: str) -> bool:
+        """Return True if a replica has only just started, and has not crashed since."""
+        return unit_health.is_starting(self._installation.files, name)
+
+    def crash(self, name: str) -> str:
+        """Return how a replica that this deploy has accepted has crashed, or "" if none has."""
+        return self._installation.trials.crash_since_acceptance(name)
+
+    def ongoing_runs(self, name: str) -> list[OngoingRun]:
+        """Return the running processes of a job, in any version."""
+        return unit_health.ongoing_runs(self._installation.files, name)
+
+    def folders(self) -> list[str]:
+        """Return the release folders that are still in use, so that the user must keep them."""
+        accepted = self._installation.accepted
+        return accepted.folders() + accepted.folders_of_others()
+
+    # Stopping and removing programs
+
+    def suspend(self, name: str) -> None:
+        """Begin to stop a program that moves to another machine, but keep it installed."""
+        self._installation.suspend(name)
+
+    def resume(self, names: list[str]) -> None:
+        """Start accepted programs again that this deploy or an earlier one has stopped."""
+        self._installation.resume(names)
+
+    def remove(self, name: str) -> None:
+        """Begin to stop and uninstall a program. Its data stays."""
+        self._installation.remove(name)
+
+    def finish_stop(self, name: str) -> list[str]:
+        """Return the versions of a program that are still stopping. If none is, clean up."""
+        return self._installation.finish_stop(name)
+
+    def remove_remains(self) -> None:
+        """Delete the last units and tokens, at the end of the whole application's removal."""
+        self._installation.remove_remains()
+
+    # Undoing a failed deploy
+
+    def end_trials(self) -> list[str]:
+        """Begin to stop all trials, and return the programs that need ``finish_stop``."""
+        return self._installation.end_trials() if self._has_begun else []
+
+    def withdraw(self) -> None:
+        """Remove all trials, and start the accepted versions again.
+
+        A program whose data is to move to another machine is not started. That needs ``resume``.
+        """
+        if self._has_begun:
+            self._has_begun = False
+            self._installation.withdraw()
+
+    # Events of the connection
+
+    def note_heartbeat(self) -> None:
+        """Tell the lock that the user's command is still running."""
+        if self._lock is not None:
+            self._lock.note_heartbeat()
+
+    def close(self) -> None:
+        """Clean up after the command has ended, and let the next deploy begin."""
+        try:
+            self.withdraw()
+        finally:
+            if self._lock is not None:
+                self._lock.release()
+
+    # The record and the registry. Only machines with a node get ``store_copy``, and only the first
+    # machine of a deploy gets the other requests. ``DeployRegistry`` has their details.
+
+    def store_copy(self, record: ApplicationRecord) -> None:
+        """Save a copy of the record here, in case the registry loses it."""
+        self._installation.state.store_copy(record)
+
+    def read_record(self) -> ApplicationState:
+        """Return the record, and the programs that the registry sees running."""
+        return asyncio.run(self._registry.read_record())
+
+    def write_record(
+        self, record: ApplicationRecord, after: int, departures: list[Departure]
+    ) -> None:
+        """Store the record, unless another deploy has begun since the one numbered ``after``."""
+        asyncio.run(self._registry.write_record(record, after, departures))
+
+    def check_registry(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
+        """Raise the registry's objections to the release, or describe how it would change."""
+        return asyncio.run(self._registry.check(rejected, without_mtls))
+
+    def foreign_callers(self, services: list[str]) -> dict[str, list[str]]:
+        """Return the callers outside this application, for each service that has any."""
+        return asyncio.run(self._registry.foreign_callers(services))
+
+    def forget_attempt(self, name: str, version: str, is_canary: bool) -> bool:
+        """Clear an earlier rollout of a version. Return True if ``restart_rollout`` is needed."""
+        return asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
+
+    def restart_rollout(self, name: str, version: str) -> None:
+        """Let the registry compare a version with the old one again."""
+        asyncio.run(self._registry.restart_rollout(name, version))
+
+    def prepare_registry(self, canaries: list[str]) -> None:
+        """Add the declarations and the grants that the new programs need."""
+        asyncio.run(self._registry.prepare(canaries))
+
+    def verdict(self, name: str, version: str, ids: list[str]) -> Verdict:
+        """Return the registry's view of some instances of a service's version."""
+        return asyncio.run(self._registry.verdict(name, version, ids))
+
+    def abort(self, name: str, version: str) -> None:
+        """End a version's rollout, and reject the version."""
+        asyncio.run(self._registry.abort(name, version))
+
+    def cancel(self, name: str, version: str) -> None:
+        """End a version's rollout without rejecting the version."""
+        asyncio.run(self._registry.cancel(name, version))
+
+    def restore_registry(self, kept: list[str]) -> None:
+        """Undo ``prepare_registry`` after a failure, except for the ``kept`` programs."""
+        asyncio.run(self._registry.restore(kept))
+
+    def finish_registry(self, job_versions: dict[str, list[str]]) -> Outcome:
+        """Apply the application's whole file, after all programs have been released."""
+        return asyncio.run(self._registry.finish(job_versions))
+
+    def clear_registry(self, anyway: bool) -> None:
+        """Remove everything that the application has declared."""
+        asyncio.run(self._registry.clear(anyway=anyway))
+
+    # Tokens and access
+
+    async def _provide_token(self, name: str) -> bool:
+        """Store a valid token for a program, and return True if it is a new one."""
+        state = self._installation.state
+        stored = state.token(name)
+        identity = self._release.identities[name]
+
+        renewed = await machine_tokens.renewed(self._server, identity, stored) if stored else None
+        if renewed:
+            state.store_token(name, renewed)
+            return False
+
+        new_token = await machine_tokens.obtain_token(self._server, identity, self._name)
+        state.store_token(name, new_token)
+        return True
+
+    def _needed_identities(self) -> list[str]:
+        """Return the identities of the programs that the release places on this machine."""
+        return [self._release.identities[name] for name in self._release.programs]
+
+    def _find_server(self) -> str:
+        """Return the connection string for the registry, or "" if this machine needs none."""
+        if node_server := find_operator_connection_string():
+            return node_server
+
+        needed = self._needed_identities()
+        if not needed:
+            return ""
+
+        self._check_token_file(needed)
+        return f"@{TOKEN_FILE}"
+
+    def _check_access(self) -> _Access:
+        """Return this machine's access to the registry, or raise an error if it lacks a grant."""
+        if not self._server:
+            return _Access()
+
+        try:
+            identity, allowed = asyncio.run(machine_tokens.deploy_rights(self._server))
+        except Unauthenticated as error:
+            raise Denied(f"The registry refuses {TOKEN_FILE}. {error.message}") from None
+        if allowed is None:  # An admin is not limited to a list of programs.
+            return _Access(is_admin=True)
+
+        missing = [name for name in self._needed_identities() if name not in allowed]
+        if missing:
+            raise Denied(
+                f"This machine may not run {', '.join(missing)}. On a node's machine, run "
+                f"'waypost allow {identity} --add {_deploy_grants(missing)}'."
+            )
+        return _Access(token_holder=identity)
+
+    def _check_token_file(self, programs: list[str]) -> None:
+        if not TOKEN_FILE.exists():
+            raise Rejected(
+                "No secured node runs on this machine. Start one with 'waypost serve --install'. "
+                f"Or, on a node's machine, run 'waypost allow {self._name} "
+                f"{_deploy_grants(programs)} --output FILE', and copy FILE to {TOKEN_FILE} here."
+            )
+
+        status = TOKEN_FILE.stat()
+        is_open_to_others = bool(status.st_mode & 0o077)
+        if is_open_to_others or status.st_uid != 0:
+            raise Rejected(f"The programs might read {TOKEN_FILE}. Give it to root, with mode 600.")
+
+
+def _deploy_grants(programs: list[str]) -> str:
+    return " ".join(f"--deploy {name}" for name in programs)

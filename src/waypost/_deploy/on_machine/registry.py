@@ -1,0 +1,332 @@
+"""The requests of a deploy to the registry, which a machine with a node sends as an admin.
+
+An *entry* is one declaration of the application's file, such as a service or an identity. The
+registry stores each entry under a *source*, which is the application's name. To *apply* a set of
+entries makes them the source's only entries. A deploy applies these sets:
+
+1. ``prepare``, before any program starts: the stored entries, plus those that the new programs
+   need. The old and the new release both work with them.
+2. ``finish``, after a success: exactly the entries of the file.
+3. ``restore``, after a failure: the stored entries, plus those of the programs that are new now.
+4. ``clear``, for the removal of the application: no entries.
+
+In between, the deploy asks for verdicts on its new versions. A *rollout* gives a service's new
+version a growing share of the calls, and compares this *canary* with the old version.
+"""
+
+import hmac
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+import waypost
+from waypost._application import differences
+from waypost._client.admin import read_application, read_status, write_application
+from waypost._client.registry import core_of
+from waypost._client.service_details import details_of, forget_crash
+from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
+from waypost._deploy.messages import Outcome, Verdict
+from waypost._deploy.on_machine import registry_checks, rollouts, stages, verdicts
+from waypost._deploy.on_machine.entry_client import EntryClient
+from waypost._deploy.on_machine.stages import Entries
+from waypost._deploy.on_machine.survey import ReleaseFolder
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    ApplicationState,
+    Departure,
+    identity_of,
+)
+from waypost._protocol.native.declarations import DeclaredService
+from waypost.errors import Rejected, Unavailable, UnknownRollout, UnknownService
+from waypost.model._names import qualified
+
+
+class DeployRegistry:
+    """Applies a release's file to the registry, and judges the new versions of its services.
+
+    An argument ``name`` is a program's name in the file. Its *declared name*, which the registry
+    uses, also includes the namespace.
+    """
+
+    def __init__(self, server: str, release: ReleaseFolder) -> None:
+        self._server = server
+        self._release = release
+        self._client = EntryClient(server, release)
+        self._declared_names = release.declared_names
+        self._by_identity = self._identities_of(release.declared_names)
+        """The declared name of each program, by the name of its identity."""
+
+        self._file_entries = {
+            key: written.entry for key, written in release.configuration.entries.items()
+        }
+        """The entries of the release's file."""
+        self._stored_entries: Entries = {}
+        """The entries of the file's source before the deploy, which ``check`` reads."""
+
+    # Before the first change
+
+    async def check(
+        self, rejected_versions: Mapping[str, Sequence[str]], without_mtls: Collection[str]
+    ) -> list[str]:
+        """Raise the errors that can be known before the first change.
+
+        Args:
+            rejected_versions: For each service, the versions to start that the record lists as
+                rejected. It is an error if the registry still rejects one of them.
+            without_mtls: The services that would start without mutual TLS.
+
+        Returns:
+            The lines that describe the changes of the registry.
+        """
+        difference = await self._client.diff(self._file_entries)
+        registry_checks.refuse_foreign_names(self._release, difference)
+
+        exported = await self._client.export()
+        registry_checks.refuse_access_to_environments(self._release, exported)
+
+        self._stored_entries = self._client.own_entries(exported)
+        for name in without_mtls:
+            await registry_checks.refuse_enforced_mtls(self._server, self._declared_names[name])
+
+        async with self._connect() as registry:
+            for name, versions in rejected_versions.items():
+                service = self._declared_names[name]
+                await registry_checks.refuse_rejected(registry, name, service, versions)
+
+        command = self._client.command(self._file_entries)
+        return list(differences.as_lines(command, difference, is_done=False))
+
+    async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
+        """Describe the identities outside this application that may call some services by name."""
+        exported = await self._client.export()
+
+        callers = dict[str, list[str]]()
+        for change in exported.changes:
+            owner = change.owner
+            is_own = owner is not None and owner.name == self._release.source
+            if change.kind != "identities" or is_own:
+                continue
+
+            # A pattern such as "*" permits calls, but does not show that a service is needed.
+            grants = exported.stored.identities[change.name]
+            callees = {qualified(name, grants.namespace) for name in grants.calls}
+            caller = f"{change.name} of {owner.name}" if owner else f"the identity {change.name}"
+            for service in sorted(callees.intersection(services)):
+                callers.setdefault(service, []).append(caller)
+        return {service: sorted(names) for service, names in callers.items()}
+
+    async def count_nodes(self) -> int:
+        status = (await read_status(self._server))[0]
+        return len(status.members)
+
+    def secret_for(self, purpose: str) -> str:
+        """Return a secret that every machine with a node can compute by itself."""
+        token = parse_connection_string(self._server).token
+        message = f"{purpose} {self._release.source}"
+        return hmac.digest(token.encode(), message.encode(), "sha256").hex()
+
+    # The record, which is the history of the application's deploys
+
+    async def read_record(self) -> ApplicationState:
+        return await read_application(self._server, self._release.source)
+
+    async def write_record(
+        self, record: ApplicationRecord, after: int, departures: Sequence[Departure]
+    ) -> None:
+        """Store the record, unless another deploy has begun meanwhile.
+
+        Args:
+            record: The new record.
+            after: The number of the registry's latest deploy when this one began.
+            departures: The programs that leave a machine, and lose their tokens there.
+        """
+        await write_application(self._server, record, after, departures)
+
+    # Judging the new versions
+
+    async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> bool:
+        """Keep an earlier, failed or interrupted deploy of a version from deciding its verdict.
+
+        Returns:
+            True if the version needs ``restart_rollout``. The caller must first wait until the
+            clients have reported their last calls to the earlier canary.
+        """
+        service = self._declared_names[name]
+        async with self._connect() as registry:
+            if is_canary:
+                return await rollouts.prepare_canary(registry, service, version)
+
+            await rollouts.skip_canary(registry, service, version)
+            return False
+
+    async def restart_rollout(self, name: str, version: str) -> None:
+        """Give a version whose attempt was forgotten another canary."""
+        async with self._connect() as registry:
+            await registry.start_rollout(self._declared_names[name], version)
+
+    async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
+        """Judge the instances with the given ids, or else any instance of the version."""
+        service = self._declared_names[name]
+        try:
+            async with self._connect() as registry:
+                verdict = await verdicts.verdict_on(registry, service, version, ids)
+                loopback = await verdicts.loopback_host(registry, service, ids)
+                return replace(verdict, loopback=loopback)
+        except Unavailable as error:
+            return Verdict("unknown", f"The registry is unavailable. {error.message}")
+
+    async def abort(self, name: str, version: str) -> None:
+        """End the rollout of a version that has failed in a way that the registry cannot see."""
+        async with self._connect() as registry:
+            rollout = await rollouts.rollout_of(registry, self._declared_names[name], version)
+            if rollout is not None and rollout.is_active:
+                await registry.abort_rollout(rollout.service)
+
+    async def cancel(self, name: str, version: str) -> None:
+        """End a version's rollout without a verdict, so that its next start is a canary again."""
+        async with self._connect() as registry:
+            await rollouts.cancel(registry, self._declared_names[name], version)
+
+    # Applying the entries
+
+    async def prepare(self, canaries: Collection[str]) -> None:
+        """Add the entries that the new programs need, and take none away."""
+        judged = [self._declared_names[name] for name in canaries]
+        entries = stages.before_release(
+            self._stored_entries, self._file_entries, self._by_identity, judged
+        )
+        await self._client.apply(entries)
+
+        # The deploy of another application may have taken a name since the check.
+        registry_checks.refuse_foreign_names(self._release, await self._client.diff(entries))
+
+    async def restore(self, kept: Collection[str]) -> None:
+        """Undo ``prepare``, except for the ``kept`` programs, which are already new."""
+        programs = self._identities_of(kept)
+        entries = stages.with_programs(self._stored_entries, self._file_entries, programs)
+        await self._client.apply_with_retries(entries)
+
+    async def finish(self, job_versions: Mapping[str, Sequence[str]]) -> Outcome:
+        """Apply the whole file, which also removes the entries that it no longer has.
+
+        Args:
+            job_versions: For each job, the versions whose failed runs the registry should keep
+                reporting to the operator.
+        """
+        await self._forget_outdated_failures(job_versions)
+        await self._complete_canceled_rollouts()
+
+        entries = self._file_entries
+        warnings: tuple[str, ...] = ()
+
+        # First apply the file without enforcing mutual TLS, which is a separate, last step.
+        try:
+            await self._client.apply_with_retries(stages.unenforced(entries))
+        except Rejected as error:
+            # The registry refuses to take some access away, so keep the old grants.
+            entries = stages.with_old_access(self._stored_entries, entries)
+            await self._client.apply(stages.unenforced(entries))
+            warnings = (f"The grants that the file no longer has remain. {error.message}",)
+
+        return Outcome(warnings, unenforced=await self._enforce(entries))
+
+    async def clear(self, *, anyway: bool) -> None:
+        """Remove all entries of the source. ``anyway`` also cuts off the clients that use them."""
+        await self._retire_services()
+
+        if anyway:
+            await self._client.remove_all_anyway()
+        else:
+            await self._client.apply_with_retries({})
+
+    async def _retire_services(self) -> None:
+        """Undo the state that the registry would keep after the services' entries are removed.
+
+        That state is enforced mutual TLS, active rollouts, traffic splits and reported crashes.
+        """
+        entries = stages.unenforced(self._client.own_entries(await self._client.export()))
+
+        async with self._connect() as registry:
+            retired = list[str]()
+            for service in stages.services_with_identity(entries):
+                # An instance that remains was started by something else, and must stay protected.
+                if not await rollouts.instances_of(registry, service):
+                    retired.append(service)
+
+            # Removing an entry would leave mutual TLS enforced, so first declare it as optional.
+            for service in retired:
+                entries["services", service] = DeclaredService(min_instances=0, mtls="optional")
+            await self._client.apply(entries)
+
+            for service in retired:
+                with suppress(UnknownRollout, UnknownService):
+                    if (await registry.rollout(service)).is_active:
+                        await registry.abort_rollout(service)
+                await registry.remove_split(service)
+
+                details = await details_of(registry, service)
+                if details.crashed_id:
+                    await forget_crash(registry, service, details.crashed_id)
+
+    def _identities_of(self, names: Collection[str]) -> dict[str, str]:
+        """Return the declared names of some programs of the file, by their identities."""
+        services = [service for name, service in self._declared_names.items() if name in names]
+        return {identity_of(service): service for service in services}
+
+    async def _forget_outdated_failures(self, job_versions: Mapping[str, Sequence[str]]) -> None:
+        """Make the registry forget a job's runs if all its failures are of outdated versions."""
+        kept_versions = {self._declared_names[name]: job_versions[name] for name in job_versions}
+        async with self._connect() as registry:
+            jobs = await core_of(registry).programs()
+
+        to_forget = list[str]()
+        for job in jobs:
+            # Only "ended" is a success. The other states are "failed", "lost" and "running", and a
+            # run whose last report was lost in an outage stays in one of the last two.
+            unsuccessful = {run.version for run in job.runs if run.state != "ended"}
+            if job.name not in kept_versions or not unsuccessful:
+                continue
+
+            if unsuccessful.isdisjoint(kept_versions[job.name]):
+                to_forget.append(job.name)
+
+        # The registry forgets a job's runs when its declaration is removed. ``finish`` then
+        # applies the whole file, which declares the job again.
+        if to_forget:
+            entries = stages.with_programs(
+                self._stored_entries, self._file_entries, self._by_identity
+            )
+            for name in to_forget:
+                del entries["jobs", name]
+            await self._client.apply(entries)
+
+    async def _complete_canceled_rollouts(self) -> None:
+        """Complete the rollouts that an earlier deploy canceled, if their versions now run."""
+        services = [name for kind, name in self._file_entries if kind == "services"]
+
+        async with self._connect() as registry:
+            for service in services:
+                with suppress(Rejected, UnknownRollout, UnknownService):
+                    await rollouts.promote_if_accepted(registry, await registry.rollout(service))
+
+    async def _enforce(self, entries: Entries) -> str:
+        """Apply entries with their mutual TLS. Return the reason why it is not enforced, or ""."""
+        try:
+            result = await self._client.apply(entries)
+        except Rejected as error:
+            return error.message
+
+        states = await confirmed(self._server, result.enforced, CONFIRM_S)
+        unconfirmed = list[str]()
+        for service in result.enforced:
+            if not report_confirmation(service, states.get(service)):
+                unconfirmed.append(service)
+
+        if unconfirmed:
+            return f"Some instances of {', '.join(unconfirmed)} have not confirmed it."
+        return ""
+
+    def _connect(self) -> "waypost.Connector":
+        return waypost.connect(self._server, namespace="", cache_dir=None)

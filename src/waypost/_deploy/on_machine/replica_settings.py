@@ -1,0 +1,180 @@
+"""Chooses the command, the ports and the files of each replica of a new version.
+
+A *replica* is one process of a program, and has its own systemd unit. The unit runs ``waypost run``
+with saved copies of the application's file and of the program's variables, so that a later edit in
+the release folder has no effect.
+"""
+
+import sys
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from waypost._application import program_checks
+from waypost._application.files import DEFAULT_FILE
+from waypost._application.variables import env_file_text
+from waypost._deploy import systemd_host as host
+from waypost._deploy import units
+from waypost._deploy.messages import AcceptedVersion
+from waypost._deploy.on_machine import env_files
+from waypost._deploy.on_machine.survey import ReleaseFolder, variables_of
+from waypost._deploy.on_machine.unit_files import UnitFiles
+from waypost._deploy.on_machine.volumes import Volumes
+from waypost._deploy.state import MachineState
+from waypost._deploy.units import Mark, UnitSpec
+from waypost._protocol.native.applications import instance_id_of
+from waypost.errors import Rejected
+
+_PORTS: Final = range(20_000, 30_000)
+"""The ports for replicas, which are below those that Linux gives to outgoing connections."""
+
+
+class ReplicaSettings:
+    """Builds the ``UnitSpec`` for each replica of a release's programs on this machine."""
+
+    def __init__(
+        self,
+        release: ReleaseFolder,
+        machine: str,
+        files: UnitFiles,
+        state: MachineState,
+        volumes: Volumes,
+    ) -> None:
+        self._release = release
+        self._machine = machine
+        self._files = files
+        self._state = state
+        self._volumes = volumes
+
+    def save_files(self, name: str, version: str) -> None:
+        """Copy the definition of a version, so that no edit takes effect without a deploy."""
+        account = self._files.account(name)
+        env_text = env_file_text(self._release.programs[name].from_env_file)
+        host.write_file(
+            self._state.saved_file(name, version, "toml"), self._release.text, 0o640, account
+        )
+        host.write_file(self._state.saved_file(name, version, "env"), env_text, 0o640, account)
+
+    def write_permanent_unit(self, unit: str, spec: UnitSpec) -> None:
+        """Write the unit of an accepted replica, and its timer if it has a schedule."""
+        mark = spec.mark
+        file = self._files.directory / unit
+        text = units.service_text(spec, is_trial=False)
+
+        if spec.kind == "job" and not spec.is_scheduled:
+            # A one-time job's unit is removed after its run, but 'waypost exec' needs its settings.
+            host.write_file(self._state.saved_file(mark.program, mark.version, "unit"), text, 0o600)
+            return
+
+        host.write_file(file, text)
+        if schedule := self._release.programs[mark.program].times:
+            timer_mark = Mark(mark.source, mark.program, mark.version, namespace=mark.namespace)
+            host.write_file(file.with_suffix(".timer"), units.timer_text(timer_mark, schedule))
+
+    def unit_spec(
+        self,
+        name: str,
+        described: AcceptedVersion,
+        unit: str,
+        number: int,
+        own_ports: Sequence[int] = (),
+    ) -> UnitSpec:
+        """Return the settings of a replica's unit, choosing its ports.
+
+        Args:
+            name: The program.
+            described: The description of the new version.
+            unit: The name of the replica's unit.
+            number: The replica's number, counting from 1.
+            own_ports: The ports in the replica's existing unit, which it keeps.
+        """
+        program = self._release.programs[name]
+        folder = Path(described.folder)
+        options = ["--file", str(folder / DEFAULT_FILE), "--version", described.version]
+        volume_user = self._volumes.user_of(name)
+        variables = variables_of(folder, self._files.account(name), program, volume_user)
+        ports = [port for _, port in program_checks.fixed_ports(program)]
+
+        if program.environment:
+            options += "--namespace", program.environment
+
+        if program.kind == "service":
+            # Callers cannot learn another port while the registry is down, so the unit fixes it.
+            port = program.options.get("port") or self._free_port(ports, own_ports)
+            ports.append(port)
+            variables["PORT"] = str(port)
+            options += "--id", instance_id_of(self._machine, described.version, number)
+
+        if not described.runs_once:
+            options += "--confirmation", str(self._state.confirmation_file(name, described.version))
+
+        if program.options.get("mtls_port") == 0:  # 0 stands for any free port.
+            mtls_port = self._free_port(ports, own_ports)
+            ports.append(mtls_port)
+            options += "--mtls-port", str(mtls_port)
+
+        saved_files = self._saved_files(name, described)
+        mark = Mark(
+            source=self._release.source,
+            program=name,
+            version=described.version,
+            ports=tuple(ports),
+            runs_to_end=program.kind == "job",
+            job_key=described.job_key,
+            namespace=self._release.namespace,
+        )
+        return UnitSpec(
+            mark=mark,
+            kind=program.kind,
+            is_scheduled=described.is_scheduled,
+            has_data=described.has_data,
+            folder=described.folder,
+            command=(sys.executable, "-P", "-m", "waypost", "run", *options, program.name),
+            variables=variables,
+            token_file=str(self._state.token_file(name)),
+            saved_files=saved_files,
+            after=tuple(self._predecessors(name, described)),
+            stop_s=program.stop_s,
+            volume_user=volume_user,
+            writable_paths=self._volumes.mounts_of(name, unit, folder),
+        )
+
+    def _saved_files(self, name: str, described: AcceptedVersion) -> dict[str, str]:
+        """Return the copy that a version sees in place of each file of its release."""
+        folder = Path(described.folder)
+        toml_copy = self._state.saved_file(name, described.version, "toml")
+        env_copy = self._state.saved_file(name, described.version, "env")
+
+        copies = {str(folder / DEFAULT_FILE): str(toml_copy)}
+        for file in env_files.replaced_in(folder, self._release.programs[name].environment):
+            copies[str(file)] = str(env_copy)
+        return copies
+
+    def _predecessors(self, name: str, described: AcceptedVersion) -> Iterator[str]:
+        """Yield the units that start before a version, and stop after it."""
+        for unit, mark in self._files.marks().items():
+            # A run of a job's earlier version may still be going on.
+            if mark.program == name and mark.runs_to_end and mark.version != described.version:
+                yield unit
+
+        # A program with data, such as a database, must stop after its clients. Other prerequisites
+        # get no order, because the units of two releases together could then form a cycle.
+        if not described.has_data:
+            for prerequisite in described.prerequisites:
+                if self._release.specs[prerequisite].has_data:
+                    yield self._files.target(prerequisite)
+
+    def _free_port(self, taken: Collection[int], own_ports: Sequence[int]) -> int:
+        """Return the replica's next own port, or else one that no unit and no program has."""
+        for port in own_ports:
+            if port not in taken:
+                return port
+
+        used = set(taken)
+        for _, mark in self._files.all_marks():
+            used.update(mark.ports)
+
+        for port in _PORTS:
+            if port not in used and not program_checks.is_in_use(port):
+                return port
+        raise Rejected(f"The ports {_PORTS[0]} to {_PORTS[-1]} are all in use. Stop some programs.")

@@ -1,0 +1,328 @@
+"""Reads a release folder as root, and finds the faults that would stop its programs here.
+
+A release folder has an application's code, and a services.toml ("the file") that describes its
+programs. A program has two names: the full name under which it is declared in the registry, and the
+name without a namespace that the deploy's record uses.
+
+Root runs nothing from the folder, and a link in it cannot make root read a file elsewhere for a
+program. Variables come only from ``.env``, because a unit does not have those of root's shell.
+"""
+
+import re
+import stat
+import sys
+from collections.abc import Collection
+from pathlib import Path
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+
+from waypost._application import order, program_checks
+from waypost._application.environments import in_environment, refuse_production_upstreams
+from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
+from waypost._application.local_programs import LocalProgram
+from waypost._application.programs import FileProgram
+from waypost._application.variables import Environment, env_file_name, expanded, read_env_file
+from waypost._deploy import systemd_host, units
+from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec, label_of
+from waypost._deploy.on_machine import env_files
+from waypost._deploy.on_machine.digests import digest_of, earlier_digests_of, scripts_of
+from waypost._protocol.native.applications import environment_of, identity_of, short_name
+from waypost.errors import Invalid, Rejected
+
+_SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_PLAIN_PATH: Final = re.compile(r"[\w/.+,=@~-]+", re.ASCII)
+"""Matches a path that means the same in every setting of a unit."""
+_ACCOUNT: Final = re.compile(r"[a-z][a-z0-9_.-]{0,30}")
+"""Matches a user name that both useradd and systemd accept."""
+
+
+class ReleaseFolder(NamedTuple):
+    """A release on this machine. Programs are named as in the record."""
+
+    path: Path
+    text: str
+    """The contents of the file."""
+    configuration: Configuration
+    specs: dict[str, ProgramSpec]
+    declared_names: dict[str, str]
+    """The name under which each program is declared."""
+    programs: dict[str, LocalProgram]
+    """The programs that the file places on this machine."""
+    env_variables: dict[str, str]
+    """All variables in ``.env``, or in the file of the environment."""
+
+    @property
+    def source(self) -> str:
+        return self.configuration.source
+
+    @property
+    def namespace(self) -> str:
+        return self.configuration.namespace
+
+    @property
+    def identities(self) -> dict[str, str]:
+        """The name of each program's identity."""
+        return {name: identity_of(full_name) for name, full_name in self.declared_names.items()}
+
+    @property
+    def unused_variables(self) -> tuple[str, ...]:
+        used = set[str]()
+        for program in self.configuration.programs.values():
+            used |= program.variable_names
+        return tuple(name for name in self.env_variables if name not in used)
+
+
+def read_release(
+    path: str, machine: str, environment: str = "", *, is_removal: bool = False
+) -> ReleaseFolder:
+    """Read and check a release folder for an environment, or raise ``Invalid`` or ``Rejected``.
+
+    A removal is the deploy of a release without any programs or entries.
+    """
+    folder = Path(path).resolve()
+    env_path = folder / env_file_name(environment)
+    _check_folder(folder, env_path)
+    if environment:
+        env_files.require_own(folder, environment)
+
+    file = folder / DEFAULT_FILE
+    text = file.read_text("utf-8-sig", "replace")
+    env_variables = read_env_file(env_path, {})
+    configuration = _read_application(file, env_variables, is_removal=is_removal)
+    configuration = in_environment(configuration, environment)
+
+    names = _names_in_record(configuration)
+    prerequisites = order.prerequisites(configuration.programs, {})
+
+    specs = dict[str, ProgramSpec]()
+    programs = dict[str, LocalProgram]()
+    port_owners = dict[int, str]()
+    for full_name, written in configuration.programs.items():
+        name = names[full_name]
+        account = units.account_of(configuration.source, name)
+        _check_table(written, account)
+        earlier = [names[other] for other in prerequisites[full_name]]
+        specs[name] = _spec_of(written, full_name, earlier, env_variables)
+
+        if specs[name].is_placed_on(machine):
+            variables = variables_of(folder, account, written)
+            programs[name] = _checked(written, configuration, variables, port_owners)
+
+    declared_names = {name: full_name for full_name, name in names.items()}
+    return ReleaseFolder(
+        path=folder,
+        text=text,
+        configuration=configuration,
+        specs=specs,
+        declared_names=declared_names,
+        programs=programs,
+        env_variables=env_variables,
+    )
+
+
+def _read_application(
+    file: Path, env_variables: dict[str, str], *, is_removal: bool
+) -> Configuration:
+    """Read services.toml, which must name its application and have a program to deploy."""
+    configuration = read_configuration(file, "", env_variables)
+    if configuration.source == str(file.resolve()):  # The path is the default source.
+        raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
+    if environment_of(configuration.source):
+        raise Invalid(f"{file}: The source has a dot, which marks an environment. Use a hyphen.")
+
+    if is_removal:
+        return configuration._replace(entries={}, programs={})
+    if not configuration.programs:
+        raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
+    return configuration
+
+
+def _names_in_record(configuration: Configuration) -> dict[str, str]:
+    """Return the name that the record has for each program, by its full name."""
+    names = dict[str, str]()
+    for full_name, program in configuration.programs.items():
+        name, _ = program.identity(namespace="")
+        names[full_name] = name
+    return names
+
+
+def variables_of(
+    folder: Path, account: str, program: FileProgram, volume_user: str = ""
+) -> dict[str, str]:
+    """Return the variables of a program's unit, apart from its port and its token."""
+    cache = str(units.cache_folder(units.cache_name(account, volume_user)))
+    variables = {
+        "PATH": f"{folder}/.venv/bin:{_SYSTEM_PATH}:{Path(sys.executable).parent}",
+        "USER": volume_user or account,
+        "HOME": cache,
+        "CACHE_DIRECTORY": cache,
+    }
+
+    if program.table.data:
+        variables["STATE_DIRECTORY"] = str(units.data_folder(account))
+        variables["HOME"] = variables["STATE_DIRECTORY"]
+    return variables | {"PYTHONUNBUFFERED": "1"}
+
+
+def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -> LocalSpec:
+    """Describe a program that the file places on this machine."""
+    program = release.programs[name]
+    label = program.options.get("version") or release.path.name
+    changes_ns = [path.stat().st_ctime_ns for path in scripts_of(program, release.path)]
+
+    return LocalSpec(
+        label=label_of(label),
+        is_pinned="version" in program.options,
+        digest=digest_of(program, release.path, release.configuration.programs),
+        earlier_digests=earlier_digests_of(program, release.path),
+        scripts_changed_ns=max(changes_ns, default=0),
+        replicas=program.replicas,
+        stop_s=program.stop_s,
+        stops_first=stops_first(program),
+        is_canary=program.is_canary and not program.table.data,
+        has_mtls="mtls" in program.options,
+        has_host="host" in program.options,
+        has_data_folder=has_data_folder,
+    )
+
+
+def stops_first(program: LocalProgram) -> bool:
+    """Return True if two versions of a program cannot run together on one machine."""
+    return program.table.data or any(program_checks.fixed_ports(program))
+
+
+def _spec_of(
+    program: FileProgram, service: str, prerequisites: Collection[str], env_variables: Environment
+) -> ProgramSpec:
+    """Describe a program with the facts that do not depend on the machine."""
+    try:
+        version = expanded(getattr(program.table, "version", "") or "", env_variables)
+    except Invalid:
+        version = None
+
+    return ProgramSpec(
+        kind=program.kind,
+        service=service,
+        version=version,
+        machines=_machines_of(program, env_variables),
+        has_data=program.table.data,
+        is_scheduled=bool(program.schedule),
+        prerequisites=tuple(sorted(prerequisites)),
+        volumes=program.table.volumes,
+    )
+
+
+def _machines_of(
+    program: FileProgram, env_variables: Environment
+) -> tuple[str, ...] | Literal["all"] | None:
+    """Return the machines of a program, or None if its table names none.
+
+    The value of a variable may name several machines, separated by commas or spaces.
+    """
+    written = program.table.machines
+    if written is msgspec.UNSET:
+        return None
+
+    texts = [written] if isinstance(written, str) else written
+    try:
+        value = ",".join(expanded(text, env_variables, program.env_file.name) for text in texts)
+    except Invalid as error:
+        raise program.invalid("machines", error.message) from None
+
+    names = value.replace(",", " ").split()
+    if not names:
+        raise program.invalid("machines", f"The value is empty. Set it in {program.env_file.name}.")
+    # machines = "all" means every machine, but machines = ["all"] names a host called "all".
+    if names == ["all"] and written != ("all",):
+        return "all"
+    return tuple(sorted(set(map(short_name, names))))
+
+
+def _check_folder(folder: Path, env_path: Path) -> None:
+    """Raise an error unless units can use the folder, and root can trust the files in it."""
+    file = folder / DEFAULT_FILE
+    if not file.is_file():
+        raise Invalid(f"{file} does not exist. Copy the release to this machine first.")
+
+    if len(str(folder)) > TEXT_CHARS_MAX:
+        raise Invalid(f"{folder} has more than {TEXT_CHARS_MAX} characters. Use a shorter path.")
+
+    interpreter = Path(sys.executable)
+    for path in folder, interpreter:
+        if not _PLAIN_PATH.fullmatch(str(path)):
+            raise Invalid(f"{path} has a space or a special character. Use a plain path.")
+
+    for path in folder, interpreter, Path(__file__):
+        _require_readable(path)
+
+    for path in file, env_path:
+        is_plain = path.is_file() or path.is_dir() or not path.exists()
+        if not (is_plain and path.resolve().is_relative_to(folder)):
+            raise Invalid(f"{path} is not a file below {folder}. Replace the link with a copy.")
+
+    for path in *folder.parents, folder, file, env_path:
+        mode = path.stat().st_mode if path.exists() else 0
+        is_sticky_parent = bool(mode & stat.S_ISVTX) and path in folder.parents
+        if mode & stat.S_IWOTH and not is_sticky_parent:
+            raise Rejected(f"Every user can change {path}. Run 'chmod o-w {path}'.")
+
+
+def _require_readable(path: Path) -> None:
+    """Raise ``Rejected`` unless a program, which has its own user and /tmp, can read a path."""
+    if any(path.resolve().is_relative_to(private) for private in ("/tmp", "/var/tmp")):
+        raise Rejected(f"Each program has its own /tmp, so it cannot see {path}. Use /srv or /opt.")
+
+    part = systemd_host.unreachable_part(path)
+    if part:
+        raise Rejected(
+            f"The programs have their own users, which cannot read {part}. Run "
+            f"'chmod o+rX {part}', or keep {path} below /srv or /opt."
+        )
+
+
+def _check_table(program: FileProgram, account: str) -> None:
+    """Raise ``Invalid`` if a program's table cannot be deployed on any machine."""
+    if not _ACCOUNT.fullmatch(account):
+        raise program.invalid(
+            "",
+            f"The source and the name give the user {account!r}. Use up to 31 lowercase letters, "
+            "digits and hyphens in all, and begin the source with a letter.",
+        )
+
+    # The restart of a worker or a job loses no requests.
+    is_service_with_data = program.kind == "service" and program.table.data
+    if is_service_with_data and not getattr(program.table, "version", ""):
+        raise program.invalid(
+            "data",
+            'Each release would restart the program. Give it a version, such as version = "1".',
+        )
+
+    if getattr(program.table, "id", ""):
+        raise program.invalid("id", "The deploy gives each replica its own id. Remove the key.")
+
+
+def _checked(
+    written: FileProgram,
+    configuration: Configuration,
+    variables: Environment,
+    port_owners: dict[int, str],
+) -> LocalProgram:
+    """Return a program with this machine's variables, or raise an error if it cannot run here."""
+    for service, key in order.callees_of(written, variables).items():
+        if service in configuration.excluded and key != "calls":
+            raise written.invalid(
+                key,
+                f'The address leads to {service}, which has only = "up". Let a variable in '
+                f"{written.env_file.name} replace it with the address for production.",
+            )
+
+    program = program_checks.checked_program(written, variables, port_owners)
+    if program.environment:
+        refuse_production_upstreams(program)
+
+    _require_readable(program.directory)
+    executable = program_checks.find_executable(program, variables)
+    if executable:
+        _require_readable(executable)
+    return program

@@ -1,0 +1,102 @@
+"""Stops and deletes an application's systemd units, and reports slow stops and kills.
+
+A unit may need minutes to *drain*, which means to finish its work after the stop signal.
+"""
+
+import threading
+from collections.abc import Collection, Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from waypost._deploy.messages import PROGRESS_S
+from waypost._deploy.on_machine.unit_files import UnitFiles
+from waypost._deploy.systemctl import reload_units, states_of, systemctl
+from waypost._os.terminal import warn
+from waypost._protocol.native.programs import KILLED_AT_STOP
+
+
+class UnitStopper:
+    """Stops units in the background (``begin_stop``), or while the caller waits (``stop``)."""
+
+    def __init__(self, files: UnitFiles, machine: str, root: Path) -> None:
+        self._files = files
+        self._machine = machine
+        self._root = root
+
+        self.draining = dict[str, set[str]]()
+        """The units passed to ``begin_stop``, by program, until the caller sees their end."""
+        self._reported_kills = set[str]()
+        """The versions whose kill has been reported, as in "api 1.2"."""
+
+    def begin_stop(self, names: Collection[str]) -> None:
+        """Let some units drain, while the deploy goes on watching its other programs."""
+        marks = self._files.marks()
+        for unit in names:
+            self.draining.setdefault(marks[unit].program, set()).add(unit)
+        systemctl("stop", names, "--no-block")
+
+    def stop(self, names: Collection[str]) -> None:
+        """Stop some units. Say so if that takes long, or if a program has to be killed."""
+        # The command shows no progress during the cleanup after an interruption, so do that here.
+        subject = ", ".join(self._titles_of(names))
+        with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
+            systemctl("stop", names)
+        self.report_kills(names)
+
+    def delete(self, names: list[str]) -> None:
+        """Stop some units, and then delete their files."""
+        if not names:
+            return
+
+        # Stop first, because a unit without its file would lose the settings that let it drain.
+        self.stop(names)
+        systemctl("reset-failed", names, check=False)
+
+        for unit in names:
+            (self._files.directory / unit).unlink()
+            # systemd keeps the time of a timer's last run in this file. If a rollback brought the
+            # timer back, systemd would see missed runs and start the job at once.
+            (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
+        reload_units()
+
+    def report_kills(self, names: Collection[str]) -> None:
+        """Warn once about each version that had to be killed because its stop timed out."""
+        killed = [unit for unit, state in states_of(names).items() if state.has_timed_out]
+        for title in self._titles_of(killed):
+            if title in self._reported_kills:
+                continue
+
+            self._reported_kills.add(title)
+            tell(
+                f"{self._machine}: {title} {KILLED_AT_STOP}. Its unfinished work may be lost. "
+                "Raise drain in its table, or set the stop_signal that it obeys."
+            )
+
+    def _titles_of(self, names: Collection[str]) -> list[str]:
+        """Return the program and version of some units, as in "api 1.2", without duplicates."""
+        marks = self._files.marks()
+        return sorted({f"{marks[unit].program} {marks[unit].version}" for unit in names})
+
+
+def tell(text: str) -> None:
+    """Add a line to the command's output, or do nothing if the command has ended."""
+    with suppress(OSError):
+        warn(text)
+
+
+@contextmanager
+def _reminders(text: str) -> Generator[None]:
+    """Print a text with the elapsed time, at intervals during a block."""
+    has_ended = threading.Event()
+
+    def remind() -> None:
+        elapsed_s = 0.0
+        while not has_ended.wait(PROGRESS_S):
+            elapsed_s += PROGRESS_S
+            tell(f"{text} ({elapsed_s:g} s).")
+
+    threading.Thread(target=remind, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()

@@ -1,0 +1,50 @@
+"""The objects that all parts of a running deploy share."""
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+from waypost._deploy.planning.fleet import Fleet
+from waypost._deploy.planning.plan import Plan
+from waypost._deploy.planning.record_writer import RecordWriter
+from waypost._deploy.planning.reporting import ProgressLines, Reporter
+from waypost._deploy.planning.step import Step
+from waypost._deploy.units import title_of
+from waypost._protocol.native.applications import instance_id_of
+
+
+class Clock(NamedTuple):
+    """The time in seconds, which a test can replace."""
+
+    now: Callable[[], float] = time.monotonic
+    sleep: Callable[[float], None] = time.sleep
+
+
+class DeployContext(NamedTuple):
+    """The machines, the plan, the output and the time of one deploy."""
+
+    fleet: Fleet
+    plan: Plan
+    writer: RecordWriter
+    reporter: Reporter
+    progress: ProgressLines
+    clock: Clock
+    timeout_s: float
+    """The value of ``--timeout``."""
+    ssh_targets: Sequence[str]
+    """The value of ``--ssh``, for the commands that a message suggests."""
+
+    def logs_command(self, name: str) -> str:
+        """Return the command that shows a program's log where this deploy was started."""
+        command = f"waypost logs {title_of(self.fleet.lead_survey.namespace, name)}"
+        return f"{command} --ssh {','.join(self.ssh_targets)}" if self.ssh_targets else command
+
+    def instance_ids(self, step: Step, machine: str) -> list[str]:
+        """Return the ids under which a service's wanted replicas on a machine register."""
+        count = self.fleet.surveys[machine].local[step.name].replicas
+        version = step.versions[machine]
+        return [instance_id_of(machine, version, number) for number in range(1, count + 1)]
+
+    def is_starting(self, step: Step, machines: Iterable[str]) -> bool:
+        """Return True if the accepted version has only just started on any of the machines."""
+        return any(self.fleet.machines[name].is_starting(step.name) for name in machines)

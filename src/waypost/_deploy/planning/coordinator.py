@@ -1,0 +1,356 @@
+"""Runs a whole deploy of an application to its machines.
+
+A deploy has three phases:
+
+1. It surveys the machines, makes a plan and checks it. Nothing is changed yet.
+2. It performs the plan's *steps*. Each step changes one program on all machines. A machine
+   *accepts* a new version once that version is healthy there.
+3. If all steps succeed, it applies the application's file (services.toml) to the registry.
+   Otherwise, it *withdraws*: it removes the new versions that are not accepted yet.
+
+The *lead* is the machine that talks to the registry. The *record* is the registry's account of the
+application's deploys. ``plan.record`` is the record before this deploy, and ``writer.record`` is
+the current one, which includes this deploy's changes so far.
+"""
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from waypost._deploy.messages import Beginning
+from waypost._deploy.on_machine.machine import Machine
+from waypost._deploy.planning import adoption, safeguards
+from waypost._deploy.planning.absent_machines import check_absent_machines
+from waypost._deploy.planning.context import Clock, DeployContext
+from waypost._deploy.planning.fleet import Fleet, survey_fleet
+from waypost._deploy.planning.plan import Plan, listed, make_plan
+from waypost._deploy.planning.record import repaired
+from waypost._deploy.planning.record_writer import RecordWriter
+from waypost._deploy.planning.release import Releaser
+from waypost._deploy.planning.reporting import (
+    ProgressLines,
+    Reporter,
+    describe_removal,
+    report_intention,
+)
+from waypost._deploy.planning.schedule import Schedule
+from waypost._deploy.planning.trials import Failed
+from waypost._deploy.planning.withdrawal import Withdrawal
+from waypost._protocol.native.applications import ApplicationRecord
+from waypost.errors import WaypostError
+
+
+class DeployOptions(NamedTuple):
+    """The choices of the user."""
+
+    timeout_s: float
+    holder: str = ""
+    """The folder, user and host of this deploy, which a deploy that waits for its lock shows."""
+    ssh_targets: Sequence[str] = ()
+    """``--ssh``: The machines, for the commands that a message suggests."""
+    environment: str = ""
+    """``--namespace``: The environment, or "" for production."""
+    is_dry: bool = False
+    """``--dry-run``: Only show what would change."""
+    leaves_data: Collection[str] = ()
+    """``--leave-data``: The programs that may move or be removed although their data stays."""
+    without: Collection[str] = ()
+    """``--without``: The machines that may be left out although they still run programs."""
+    anyway: bool = False
+    """``--anyway``: Allow changes in a deployed folder, and the removal of a service in use."""
+    skips_canaries: bool = False
+    """``--now``: A new version only has to become healthy, even if it was rejected before."""
+    restarted: Collection[str] = ()
+    """``--restart``: The programs whose processes are replaced even if nothing has changed."""
+    is_removal: bool = False
+    """``--remove``: Remove the whole application."""
+
+
+class Deploy:
+    """One run of the command. Creating it makes all checks, and changes nothing."""
+
+    def __init__(
+        self,
+        machines: Sequence[Machine],
+        folder: str,
+        reporter: Reporter,
+        options: DeployOptions,
+        clock: Clock = Clock(),  # noqa: B008  (it is immutable)
+    ) -> None:
+        self._reporter = reporter
+        self._anyway = options.anyway
+
+        holder = None if options.is_dry else options.holder  # A dry run takes no locks.
+        fleet = survey_fleet(
+            machines, folder, holder, options.environment, is_removal=options.is_removal
+        )
+        record, stored_number = _read_newest_record(fleet)
+        record = adoption.adopted(record, fleet, options.without)
+        plan = _make_checked_plan(fleet, record, options)
+        self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
+        stopping = check_absent_machines(fleet, plan.record, options.without, reporter, clock)
+
+        self._fleet = fleet
+        self._plan = plan
+        self._writer = RecordWriter(fleet, plan, stored_number, stopping, clock.now)
+        context = self._make_context(options, clock)
+        self._releaser = Releaser(context)  # It performs one step.
+        self._schedule = Schedule(plan, self._releaser.pause)  # It runs the steps in their order.
+        self._withdrawal = Withdrawal(context, self._releaser, self._schedule)
+
+        self._announce(options.environment, is_record_outdated=record.deploy > stored_number)
+
+    def _make_context(self, options: DeployOptions, clock: Clock) -> DeployContext:
+        return DeployContext(
+            fleet=self._fleet,
+            plan=self._plan,
+            writer=self._writer,
+            reporter=self._reporter,
+            progress=ProgressLines(self._reporter, clock.now),
+            clock=clock,
+            timeout_s=options.timeout_s,
+            ssh_targets=options.ssh_targets,
+        )
+
+    def describe(self) -> None:
+        """Show what ``run`` would change."""
+        if self._fleet.is_removal:
+            survey = self._fleet.lead_survey
+            self._reporter.note(describe_removal(survey.source, survey.namespace))
+
+        for step in self._plan.steps:
+            report_intention(self._reporter, step)
+
+        lines = "The registry would change as follows:", *self._differences
+        self._reporter.note("\n".join(lines))
+
+    def run(self) -> bool:
+        """Deploy the release, and return True if it runs as its file says."""
+        self._writer.open()
+        try:
+            if not self._perform_steps():
+                return False
+            return self._finish_removal() if self._fleet.is_removal else self._finish()
+        finally:
+            with suppress(WaypostError):  # The registry also notices when the writes stop.
+                self._writer.close()
+
+    # Before the first change
+
+    def _announce(self, environment: str, *, is_record_outdated: bool) -> None:
+        """Show what is unusual about this deploy."""
+        if environment:
+            survey = self._fleet.lead_survey
+            self._reporter.note(f"This is {survey.source}, in the namespace {survey.namespace}.")
+
+        for warning in self._plan.warnings:
+            self._reporter.warning(warning)
+
+        if is_record_outdated:
+            self._reporter.note(
+                "The registry's record is out of date, so a machine's copy replaces it."
+            )
+        if self._plan.attempt.is_rollback:
+            self._reporter.note(
+                "This is an earlier release, so the callers switch first, without a canary."
+            )
+
+    # The steps
+
+    def _perform_steps(self) -> bool:
+        """Return True if all steps succeed. Otherwise, return to the accepted versions."""
+        canaries = [step.name for step in self._plan.steps if step.is_canary]
+        self._fleet.lead.prepare_registry(canaries)
+
+        try:
+            self._begin()
+            if self._fleet.is_removal:
+                self._await_unrecorded_runs()
+            self._schedule.run(self._releaser.perform)
+        except Failed as failure:
+            step = self._schedule.current
+            assert step is not None
+            self._withdrawal.after_failed_version(step, failure)
+            return False
+        except WaypostError as error:
+            self._reporter.warning(error.message)
+            self._withdrawal.withdraw(self._schedule.current)
+            return False
+        return True
+
+    def _begin(self) -> None:
+        """Let each machine undo an interrupted deploy, and tell it which programs keep running."""
+        # A machine keeps the file hashes of deleted folders only for the last few releases in this
+        # list. The accepted releases matter most, so they go last, in their original order.
+        releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
+
+        for name, machine in self._fleet.machines.items():
+            beginning = Beginning(
+                deploy=self._writer.number,
+                revision=self._plan.attempt.release.revision,
+                staying=tuple(
+                    step.name for step in self._plan.steps if name in step.running_old_version
+                ),
+                kept=tuple(step.name for step in self._plan.steps if step.keeps_version(name)),
+                folders=tuple(release.folder for release in releases),
+            )
+            for program, cause in machine.begin(beginning).items():
+                self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
+
+        # An interrupted deploy may have failed to record some versions that the machines run.
+        self._writer.place_running_versions()
+
+    def _await_unrecorded_runs(self) -> None:
+        """Wait for the jobs that an interrupted deploy has started.
+
+        A removal may have no step for such a job, because no machine has accepted it.
+        """
+        for survey in self._fleet.surveys.values():
+            for name in survey.unrecorded_runs:
+                self._schedule.wait_for(self._releaser.await_runs(name))
+
+    # After the last step
+
+    def _finish(self) -> bool:
+        """Accept the release, and return True if everything is as its file says."""
+        try:
+            self._writer.complete()
+            self._end_absent_machines()
+            are_healthy = self._schedule.wait_for(self._releaser.health.check_doubtful())
+            have_stayed_up = self._releaser.health.check_started()
+            is_applied = self._apply_file()
+            return is_applied and are_healthy and have_stayed_up
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The release runs, but its file is not applied. {error.message}"
+            )
+            return False
+
+    def _finish_removal(self) -> bool:
+        """Record the application's end, and return True if nothing of it remains in force."""
+        source = self._plan.record.source
+        try:
+            self._writer.complete()
+            self._end_absent_machines()
+            for machine in self._fleet.machines.values():
+                machine.remove_remains()
+            self._fleet.lead.clear_registry(self._anyway)
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The removal of {source} is not complete. {error.message} Then run the command "
+                "again."
+            )
+            return False
+
+        self._reporter.note(f"{source} is removed. Its data, volumes, users and releases stay.")
+        return True
+
+    def _end_absent_machines(self) -> None:
+        """End the tokens on the machines that are left out, once their programs have drained."""
+        programs = self._writer.record.programs
+        retired = [name for name, program in programs.items() if program.retired]
+        if not retired:
+            return
+
+        if late := self._schedule.wait_for(self._releaser.await_left_out_machines(retired)):
+            self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
+        self._writer.end_tokens(retired)
+
+    def _apply_file(self) -> bool:
+        """Apply the exact file, and return True if all of it is in force."""
+        outcome = self._fleet.lead.finish_registry(self._reported_job_versions())
+        for warning in outcome.warnings:
+            self._reporter.warning(warning)
+
+        folders = list[str]()
+        for machine in self._fleet.machines.values():
+            folders += machine.folders()
+        self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
+
+        if outcome.unenforced:
+            self._reporter.warning(
+                f"The release runs, but mutual TLS is not enforced. {outcome.unenforced} Then run "
+                "the command again."
+            )
+        return not outcome.unenforced
+
+    def _reported_job_versions(self) -> dict[str, list[str]]:
+        """Return, for each job, the versions whose failed runs the registry should still report.
+
+        The registry shows a failed run to the operator. After a deploy, it should forget failures
+        that the new release has made irrelevant.
+        """
+        jobs = dict[str, list[str]]()
+        for step in self._plan.steps:
+            if step.kind != "job" or step.spec is None:  # A job without a spec is being removed.
+                continue
+
+            versions = set[str]()
+            # A one-time job has succeeded by now, even if the registry has missed its report.
+            if not step.runs_once:
+                versions.update(step.versions.values())
+            # The new version of a scheduled job may not have run yet, so the failures of earlier
+            # versions still count. After a rollback, they do not.
+            if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
+                versions.update(self._writer.record.programs[step.name].history)
+            jobs[step.name] = sorted(versions)
+        return jobs
+
+
+# Planning and checking
+
+
+def _read_newest_record(fleet: Fleet) -> tuple[ApplicationRecord, int]:
+    """Return the application's record, and the number of the last deploy that the registry knows.
+
+    Each machine with a registry node keeps a copy, which repairs a lost or outdated record.
+    """
+    source = fleet.lead_survey.source
+    stored = fleet.lead.read_record().record or ApplicationRecord(source=source)
+    copies = [fleet.surveys[name].record_copy for name in fleet.trusted]
+    return repaired(stored, filter(None, copies)), stored.deploy
+
+
+def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
+    """Return the plan, or raise an error if a safeguard forbids it."""
+    if options.is_removal:
+        safeguards.check_removal(fleet, record)
+    if options.restarted:
+        safeguards.check_restart(fleet, record, options.restarted)
+
+    plan = make_plan(
+        fleet,
+        record,
+        options.leaves_data,
+        anyway=options.anyway,
+        skips_canaries=options.skips_canaries,
+        restarted=options.restarted,
+    )
+
+    # No other application may still call a service that this deploy removes.
+    removed = safeguards.removed_services(plan)
+    if removed and not options.anyway:
+        safeguards.check_callers(fleet.lead.foreign_callers(removed))
+    return plan
+
+
+def _check_registry(fleet: Fleet, plan: Plan, *, skips_canaries: bool) -> list[str]:
+    """Raise the registry's objections, or return the lines that describe its changes."""
+    rejected = dict[str, list[str]]()  # The new versions that were rejected before, by service.
+    without_mtls = list[str]()
+
+    for step in plan.steps:
+        if step.kind != "service" or not step.batches:
+            continue  # The step starts no new version of a service.
+
+        new_versions = {step.versions[name] for name in step.changing}
+        seen_rejections = plan.record.rejections.get(step.name, ())
+        rejected[step.name] = sorted(new_versions.intersection(seen_rejections))
+
+        surveys = [fleet.surveys[name] for name in step.changing]
+        if not all(survey.local[step.name].has_mtls for survey in surveys):
+            without_mtls.append(step.name)
+
+    if skips_canaries:
+        rejected = {}  # The user wants to try these versions again.
+    return fleet.lead.check_registry(rejected, without_mtls)

@@ -1,0 +1,382 @@
+"""Turns the surveys and the record into the steps of a deploy. This module performs no I/O.
+
+A *survey* is a machine's description of the release and of its installed versions. The *record* is
+the registry's account of the application's earlier deploys. A *step* changes one program on all
+machines. The *lead* is the deploy's first machine, whose survey describes the application's file.
+
+A version is *accepted* on a machine once a deploy has found it healthy there. It is *superseded* if
+it is still installed, but a later deploy has replaced or moved the program. A *canary* is a new
+version that the registry compares with the old one. A *one-time job* is a job without a schedule.
+"""
+
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from waypost._deploy import restarts
+from waypost._deploy.messages import (
+    AcceptedVersion,
+    LocalSpec,
+    ProgramSpec,
+    job_key_of,
+    namespace_change,
+)
+from waypost._deploy.planning import data_checks, versioning
+from waypost._deploy.planning.fleet import Fleet
+from waypost._deploy.planning.record import (
+    Attempt,
+    attempt_of,
+    is_superseded,
+    with_success,
+)
+from waypost._deploy.planning.step import Step
+from waypost._deploy.planning.step_order import release_order, rollback_order
+from waypost._protocol.native.applications import ApplicationRecord, RecordedProgram, identity_of
+from waypost.errors import Invalid, did_you_mean
+from waypost.model import namespace_of, qualified
+
+
+class Plan(NamedTuple):
+    """Everything that a deploy intends to do, with its steps in their order."""
+
+    record: ApplicationRecord
+    """The record before the deploy, plus the job runs that an interrupted deploy did not record."""
+    attempt: Attempt
+    steps: list[Step]
+    warnings: list[str]
+
+
+def make_plan(
+    fleet: Fleet,
+    record: ApplicationRecord,
+    leaves_data: Collection[str],
+    *,
+    anyway: bool,
+    skips_canaries: bool,
+    restarted: Collection[str] = (),
+) -> Plan:
+    """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
+
+    Args:
+        fleet: The machines, of which only the surveys are used.
+        record: The application's record.
+        leaves_data: The programs whose data the user allows to be left behind (``--leave-data``).
+        anyway: Whether the user allows changes in an already deployed folder (``--anyway``).
+        skips_canaries: Whether every new version only has to become healthy (``--now``).
+        restarted: The programs to start again even if nothing has changed (``--restart``).
+    """
+    _check_namespace(record, fleet.lead_survey.namespace)
+    _check_placement(fleet)
+
+    folder = fleet.lead_survey.folder
+    attempt = attempt_of(record, folder, fleet.surveys, anyway=anyway, is_removal=fleet.is_removal)
+    planner = _Planner(fleet, record, attempt, restarted, skips_canaries=skips_canaries)
+
+    names = list(fleet.lead_survey.specs)
+    for survey in fleet.surveys.values():
+        names += survey.accepted
+    names += record.programs
+    steps = {name: planner.step_of(name) for name in dict.fromkeys(names)}
+
+    problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
+    data_checks.require_consent(problems, leaves_data)
+    planner.warnings += data_checks.volume_warnings(fleet, record)
+
+    order = rollback_order(steps) if attempt.is_rollback else release_order(steps)
+    return Plan(planner.record, attempt, [steps[name] for name in order], planner.warnings)
+
+
+def listed(names: Iterable[str]) -> str:
+    """Format names in alphabetical order, each only once."""
+    return ", ".join(sorted(set(names)))
+
+
+def _check_namespace(record: ApplicationRecord, namespace: str) -> None:
+    """Raise ``Invalid`` if the record has a deployed program in another namespace."""
+    for name, program in record.programs.items():
+        is_deployed = bool(program.machines or program.data or program.volumes)
+        if is_deployed and identity_of(program.service) != identity_of(qualified(name, namespace)):
+            raise namespace_change(record.source, namespace_of(program.service), namespace)
+
+
+def _check_placement(fleet: Fleet) -> None:
+    """Raise ``Invalid`` if a program's ``machines`` are needed but missing, or are unknown."""
+    machines = list(fleet.machines)
+
+    for name, spec in fleet.lead_survey.specs.items():
+        if spec.machines is None and fleet.is_spread:
+            raise Invalid(
+                f'{name} does not say where it runs. Add machines = ["{machines[0]}"] or '
+                'machines = "all" to its table.'
+            )
+        if not isinstance(spec.machines, tuple):
+            continue
+
+        for machine in spec.machines:
+            if machine not in machines:
+                raise Invalid(
+                    f"{name} is placed on {machine!r}, but the host names in this deploy are "
+                    f"{', '.join(machines)}.{did_you_mean(machine, machines)} Correct the name, or "
+                    "add the machine to --ssh. If the machine is lost, remove it from 'machines'."
+                )
+
+
+class _Planner:
+    """Makes the step of each program.
+
+    While it does so, it collects ``warnings``, and adds to ``record`` the successful runs of
+    one-time jobs that an interrupted deploy did not record.
+    """
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        record: ApplicationRecord,
+        attempt: Attempt,
+        restarted: Collection[str],
+        *,
+        skips_canaries: bool,
+    ) -> None:
+        self._fleet = fleet
+        self._attempt = attempt
+        self._restarted = restarted
+        self._skips_canaries = skips_canaries
+        self.record = record
+        self.warnings = list[str]()
+
+    def step_of(self, name: str) -> Step:
+        """Return a program's step. Each ``_with_...`` method fills in some of its fields."""
+        spec = self._fleet.lead_survey.specs.get(name)
+        step = self._base_step(name, spec)
+        if spec is None:
+            return step
+
+        for machine, accepted in step.old.items():
+            if accepted.kind != spec.kind and spec.is_placed_on(machine):
+                raise Invalid(
+                    f"{machine}: {name} is a {accepted.kind}, and cannot become a {spec.kind}. "
+                    "Give it another name."
+                )
+
+        step = self._with_versions(step)
+        if len(set(step.versions.values())) > 1:
+            self.warnings.append(
+                f"{name} differs between its machines. Check their {self._fleet.env_file} and "
+                "scripts."
+            )
+        if spec.runs_once:
+            return self._with_pending_runs(step)
+
+        is_restarted = name in self._restarted
+        step = versioning.with_restart_numbers(step, self.record, is_restarted=is_restarted)
+        step = self._with_batches(step)
+        if is_restarted:
+            self._warn_about_restart(step)
+        return step
+
+    def _base_step(self, name: str, spec: ProgramSpec | None) -> Step:
+        """Return a step that only removes a program from the machines that it leaves."""
+        old = dict[str, AcceptedVersion]()
+        superseded = list[str]()
+        inherited = set[str]()
+        for machine, survey in self._fleet.surveys.items():
+            inherited.update(survey.inheritance.versions.get(name, ()))
+            if name in survey.accepted:
+                old[machine] = survey.accepted[name]
+                if is_superseded(self.record, machine, survey, name):
+                    superseded.append(machine)
+
+        described = spec or self.record.programs.get(name)
+        if described is None:  # Only the machines still have it.
+            service = qualified(name, self._fleet.lead_survey.namespace)
+            any_accepted = next(iter(old.values()))
+            described = RecordedProgram(service=service, kind=any_accepted.kind)
+
+        leaving = [machine for machine in old if machine not in self._local_specs(name)]
+        return Step(
+            name=name,
+            service=described.service,
+            kind=described.kind,
+            spec=spec,
+            old=old,
+            superseded=superseded,
+            leaving=leaving,
+            versions={},
+            batches=[],
+            inherited=frozenset(inherited),
+        )
+
+    def _with_versions(self, step: Step) -> Step:
+        """Set the version for each machine.
+
+        If a version would stay, but the files in its folder have changed, the program is
+        *relocated*: its version gets a new name, so that it starts from this release's folder.
+        """
+        recorded = self.record.programs.get(step.name)
+        relocations = recorded.relocations if recorded else 0
+        versions = self._versions_of(step, relocations)
+
+        damaged_folders = set[str]()
+        for machine, accepted in step.old.items():
+            would_stay = versions.get(machine) == restarts.original_of(accepted.version)
+            if would_stay and step.name in self._fleet.surveys[machine].damaged:
+                damaged_folders.add(accepted.folder)
+
+        folder = self._attempt.release.folder
+        if damaged_folders == {folder}:
+            self.warnings.append(f"The files in {folder} have changed, so {step.name} restarts.")
+        elif damaged_folders:
+            self.warnings.append(
+                f"{listed(damaged_folders)} no longer holds the release from which {step.name} "
+                f"runs, so {step.name} starts again from {folder}."
+            )
+
+        if damaged_folders:
+            relocations += 1
+        return step._replace(versions=self._versions_of(step, relocations), relocations=relocations)
+
+    def _versions_of(self, step: Step, relocations: int) -> dict[str, str]:
+        """Return the name of a program's version on each of its machines."""
+        key = self._fleet.lead_survey.version_key
+        revision = self._attempt.release.revision
+        accepted = versioning.known_versions(step, self.record)
+        rejected = self.record.rejections.get(step.name, ())
+        known = {restarts.original_of(version) for version in (*accepted, *rejected)}
+
+        versions = dict[str, str]()
+        for machine, local in self._local_specs(step.name).items():
+            versions[machine] = versioning.version_name(
+                local, key, known, revision=revision, relocations=relocations
+            )
+        return versions
+
+    def _warn_about_restart(self, step: Step) -> None:
+        if step.old and not step.is_restart:
+            self.warnings.append(
+                f"{step.name} has changed since it was deployed, so it is released as usual."
+            )
+        if step.stops_first:
+            self.warnings.append(
+                f"{step.name} has data or a fixed port, so it stops before it starts again."
+            )
+
+    def _with_batches(self, step: Step) -> Step:
+        """Choose the machines on which a service, a worker or a scheduled job changes.
+
+        The machines of one *batch* start their replicas together, and the batches take turns.
+        """
+        local_specs = self._local_specs(step.name)
+
+        batches = list[list[str]]()
+        batch_of_version = dict[str, list[str]]()
+        stops_first = False
+        for machine, local in local_specs.items():
+            version = step.versions[machine]
+            before = step.old.get(machine)
+            if before and before.version == version and before.replicas == local.replicas:
+                continue  # Nothing changes on this machine.
+
+            # Machines share a batch only if they get the same version, because the registry runs
+            # only one rollout of a service at a time.
+            if local.stops_first or step.kind == "job":
+                batches.append([machine])
+            elif version in batch_of_version:
+                batch_of_version[version].append(machine)
+            else:
+                batch_of_version[version] = [machine]
+                batches.append(batch_of_version[version])
+
+            if local.stops_first and before is not None:
+                stops_first = True
+
+        why_no_canary = self._why_no_canary(step)
+
+        return step._replace(
+            batches=batches,
+            is_canary=not why_no_canary,
+            why_no_canary=why_no_canary if step.old else "",
+            stops_first=stops_first,
+        )
+
+    def _why_no_canary(self, step: Step) -> str:
+        """Return the reason why a version starts without a canary, or "" if it has one."""
+        known = versioning.known_versions(step, self.record)
+        judged = {restarts.original_of(version) for version in known}
+        wanted = {restarts.original_of(version) for version in step.versions.values()}
+        is_new = any(version not in judged for version in wanted)
+        wants_canary = any(local.is_canary for local in self._local_specs(step.name).values())
+
+        if self._attempt.is_rollback:
+            return "A rollback has no canary."
+        if not wants_canary:
+            return "A service with 'data' or 'rollout.automatic = false' has no canary."
+        if not is_new:
+            return "This version was accepted before, so it needs no canary."
+        if self._skips_canaries:
+            return "Its canary was skipped (--now)."
+        return ""
+
+    def _with_pending_runs(self, step: Step) -> Step:
+        """Choose the machines on which a one-time job must still run.
+
+        The job runs once for each version that its table sets, or else once for each release
+        folder. A job for a single machine is done if it has succeeded anywhere. Otherwise, each
+        machine needs its own run.
+        """
+        assert step.spec is not None
+        key = job_key_of(step.spec.version or "", self._attempt.release.folder)
+        self._adopt_successes(step, key)
+
+        succeeded_on = self.record.successes.get(step.name, {}).get(key, ())
+        is_on_several = step.spec.machines == "all" or len(step.versions) > 1
+
+        batches = list[list[str]]()
+        versions = dict(step.versions)
+        leaving = list(step.leaving)
+        for machine in step.versions:
+            is_done = machine in succeeded_on if is_on_several else bool(succeeded_on)
+            if not is_done:
+                batches.append([machine])
+                # Take over the run of an interrupted deploy, even if a secret has changed since.
+                runs = self._fleet.surveys[machine].unrecorded_runs.get(step.name, {})
+                versions[machine] = runs.get(key, versions[machine])
+            elif machine in step.old and step.old[machine].is_scheduled:
+                # The installed version has a timer, and no run will replace it, so remove it.
+                leaving.append(machine)
+
+        if self._attempt.is_changed and not batches and not step.spec.version:
+            self.warnings.append(
+                f"The files have changed since {step.name} succeeded, and it does not run again. "
+                "If it must, put the release into a new folder."
+            )
+        return step._replace(versions=versions, batches=batches, leaving=leaving, job_key=key)
+
+    def _adopt_successes(self, step: Step, key: str) -> None:
+        """Record the job's successful runs that the machines report and the record may lack."""
+        for machine, accepted in step.old.items():
+            # A machine without a registry node is not trusted, and could claim a success to make
+            # another machine skip the job. Believe it only about the run that it must perform now.
+            is_own_run = machine in step.versions and accepted.job_key == key
+            is_credible = is_own_run or machine in self._fleet.trusted
+            if accepted.job_key and is_credible:
+                self.record = with_success(self.record, step.name, accepted.job_key, [machine])
+
+    def _local_specs(self, name: str) -> dict[str, LocalSpec]:
+        """Return a program's settings on each machine on which the file places it."""
+        surveys = self._fleet.surveys.items()
+        return {machine: survey.local[name] for machine, survey in surveys if name in survey.local}
+
+
+def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[str]:
+    """Return the reasons why a step needs ``--leave-data``."""
+    before = set[str]()
+    if step.name in record.programs:
+        before.update(record.programs[step.name].data)
+    for machine, accepted in step.old.items():
+        if accepted.has_data and machine not in step.superseded:
+            before.add(machine)
+
+    after = set(step.versions) if step.has_data else set[str]()
+    return [
+        *data_checks.data_problems(fleet, step.name, before, after, is_removed=step.is_removed),
+        *data_checks.volume_problems(fleet, record, step.name),
+    ]

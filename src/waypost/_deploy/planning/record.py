@@ -1,0 +1,199 @@
+"""Reads an application's record for a deploy. This module performs no I/O.
+
+The *record* is the registry's account of an application's deploys. Each machine with a node keeps a
+*copy* of it. A *release* is a folder, whose *revision* grows when a deploy finds its files changed.
+A release is *accepted* once a deploy of it has succeeded.
+
+A *one-time job*, such as a migration, runs once for each *key*, which is its version or else the
+release folder. ``record.successes[job][key]`` lists the machines on which it has succeeded.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from waypost._deploy.manifests import Comparison
+from waypost._deploy.messages import Survey
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    Confirmation,
+    RecordedRelease,
+    supersession_of,
+)
+from waypost.errors import Rejected
+
+
+class Attempt(NamedTuple):
+    """The release folder of this deploy, and how it relates to the earlier deploys."""
+
+    release: RecordedRelease
+    """The folder's entry, with the revision that this deploy releases."""
+    is_rollback: bool
+    """Whether the folder is an accepted release that is older than one that is running now."""
+    is_changed: bool
+    """Whether the files differ from those of the folder's previous deploy."""
+
+
+def repaired(stored: ApplicationRecord, copies: Iterable[ApplicationRecord]) -> ApplicationRecord:
+    """Return the latest of a record and its copies, with all their releases and successes."""
+    oldest_first = sorted((stored, *copies), key=lambda record: (record.deploy, record.serial))
+
+    # An older copy can have facts that the latest record lacks. That happens if the registry was
+    # restored from a backup, and the next deploy did not reach the machine with that copy.
+    merged = replace(oldest_first[-1], releases=_releases_of(oldest_first), successes={})
+    for record in oldest_first:
+        for name, machines_by_key in record.successes.items():
+            for key, machines in machines_by_key.items():
+                merged = with_success(merged, name, key, machines)
+    return merged
+
+
+def _releases_of(oldest_first: Iterable[ApplicationRecord]) -> tuple[RecordedRelease, ...]:
+    """Return the releases of all records, with the accepted ones first.
+
+    The accepted releases are in the order of their first acceptance, and the failed ones in the
+    order of their latest attempt. A release counts as accepted if any record says so.
+    """
+    accepted = dict[str, RecordedRelease]()
+    failed = dict[str, RecordedRelease]()
+
+    for record in oldest_first:
+        for release in record.releases:
+            # A failed release loses its old position. An accepted one keeps it, because assigning
+            # to an existing key does not change the order of a dictionary.
+            failed.pop(release.folder, None)
+            if release.is_accepted or release.folder in accepted:
+                accepted[release.folder] = replace(release, is_accepted=True)
+            else:
+                failed[release.folder] = release
+    return *accepted.values(), *failed.values()
+
+
+def with_success(
+    record: ApplicationRecord, name: str, key: str, machines: Iterable[str]
+) -> ApplicationRecord:
+    """Add the machines on which a job has succeeded for a release or a version."""
+    earlier = record.successes.get(name, {})
+    all_machines = tuple(sorted({*earlier.get(key, ()), *machines}))
+
+    # Move the job to the end of the dictionary, because a full record drops the first entries.
+    successes = dict(record.successes)
+    successes.pop(name, None)
+    successes[name] = earlier | {key: all_machines}
+    return replace(record, successes=successes)
+
+
+def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name: str) -> bool:
+    """Return True if a machine has a program installed that a later deploy replaced or moved."""
+    if name not in survey.confirming_deploys:
+        return False
+
+    own = Confirmation(
+        source=record.source,
+        program=name,
+        machine=machine,
+        version=survey.accepted[name].version,
+        deploy=survey.confirming_deploys[name],
+    )
+    return supersession_of(record, own) is not None
+
+
+def machines_of(record: ApplicationRecord) -> dict[str, list[str]]:
+    """Return the programs that should run on each machine, without the one-time jobs."""
+    programs = dict[str, list[str]]()
+    for name, program in record.programs.items():
+        if program.kind == "job" and not program.is_scheduled:
+            continue
+
+        for machine in program.machines:
+            programs.setdefault(machine, []).append(name)
+    return programs
+
+
+def attempt_of(
+    record: ApplicationRecord,
+    folder: str,
+    surveys: Mapping[str, Survey],
+    *,
+    anyway: bool,
+    is_removal: bool = False,
+) -> Attempt:
+    """Return a folder's revision, and whether its deploy is a rollback or has changed files.
+
+    ``surveys`` has each machine's report, which compares the folder's files with those of its
+    previous deploy there.
+
+    Raises:
+        Rejected: The folder was accepted with other files, and ``anyway`` is not set.
+    """
+    release = _release_of(record, folder) or _unrecorded_release(folder, surveys)
+    if is_removal:  # A removal runs none of the folder's files.
+        return Attempt(release, is_rollback=False, is_changed=False)
+
+    comparisons = _comparisons_with(release.revision, surveys)
+    if release.is_accepted and not anyway:
+        _refuse_changed_files(folder, comparisons)
+
+    is_changed = any(_is_change(comparison, release) for comparison in comparisons.values())
+    revision = release.revision + 1 if is_changed else release.revision
+    return Attempt(replace(release, revision=revision), _is_rollback(record, folder), is_changed)
+
+
+def _release_of(record: ApplicationRecord, folder: str) -> RecordedRelease | None:
+    for release in record.releases:
+        if release.folder == folder:
+            return release
+    return None
+
+
+def _unrecorded_release(folder: str, surveys: Mapping[str, Survey]) -> RecordedRelease:
+    """Return the entry for a folder that the record does not have.
+
+    The record may have been lost, but a folder's revision must not go back. The revision is
+    therefore taken from the deploy's first machine, which has a node and is always trusted.
+    """
+    first_survey = next(iter(surveys.values()))
+    revision = first_survey.comparison.revision if first_survey.comparison else 0
+    return RecordedRelease(folder=folder, revision=revision)
+
+
+def _comparisons_with(revision: int, surveys: Mapping[str, Survey]) -> dict[str, Comparison]:
+    """Return the comparisons by machine, except where a machine has missed the given revision."""
+    comparisons = dict[str, Comparison]()
+    for machine, survey in surveys.items():
+        if survey.comparison and survey.comparison.revision == revision:
+            comparisons[machine] = survey.comparison
+    return comparisons
+
+
+def _refuse_changed_files(folder: str, comparisons: Mapping[str, Comparison]) -> None:
+    for machine, comparison in comparisons.items():
+        if comparison.changed_file:
+            raise Rejected(
+                f"{machine}: {folder}/{comparison.changed_file} has changed since this folder was "
+                "deployed. Put the new code into a new folder. To run the changed folder without "
+                "repeating its jobs, add --anyway."
+            )
+
+
+def _is_change(comparison: Comparison, release: RecordedRelease) -> bool:
+    """Return True if a machine's comparison gives a release a new revision."""
+    # An added file counts only in a folder that was never accepted, where it may be the fix.
+    is_corrected = comparison.has_added_files and not release.is_accepted
+    return is_corrected or bool(comparison.changed_file)
+
+
+def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
+    """Return True if a folder is an accepted release that is older than one that is running now."""
+    accepted = [release.folder for release in record.releases if release.is_accepted]
+    if folder not in accepted:
+        return False
+
+    # Programs run from the current folder, if any, and from those of unfinished deploys.
+    running = [other for other in (record.current, *record.unfinished) if other]
+    for other in running:
+        is_newer = other not in accepted or accepted.index(other) > accepted.index(folder)
+        if is_newer:
+            return True
+    return False

@@ -1,0 +1,354 @@
+"""Releases one program on all its machines, with one procedure for each kind of program.
+
+A deploy finishes one program on all machines, rather than one machine with all programs. Otherwise,
+a new caller would meet another machine's old callee, and a good release would be rejected.
+
+Each procedure yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
+
+A *trial* is a new version that runs on a machine, but is not *accepted* yet, so that a boot would
+not start it. A *verdict* is the registry's view of its instances. The *record* is the registry's
+account of what should run where.
+
+A ``Step`` describes the change of one program. Its ``old`` and ``versions`` have the installed and
+the wanted version for each machine, and it groups the machines as follows:
+
+- ``changing``: They start new replicas, in ``batches`` that follow each other.
+- ``unchanged``: They already have the wanted version.
+- ``leaving``: They have the program, but must lose it.
+- ``superseded``: They have the program installed, but an earlier deploy has stopped it there.
+
+A machine is *left out* if it has programs of the application, but is not part of this deploy.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from waypost._deploy.messages import STEADY_S, Verdict
+from waypost._deploy.planning.context import DeployContext
+from waypost._deploy.planning.health_checks import HealthChecks
+from waypost._deploy.planning.plan import listed
+from waypost._deploy.planning.reporting import (
+    describe_run,
+    report_removal,
+    report_step,
+    report_unchanged,
+)
+from waypost._deploy.planning.schedule import Waiting
+from waypost._deploy.planning.step import Step
+from waypost._deploy.planning.trials import Failed, TrialWatcher
+from waypost.errors import WaypostError
+
+_POLL_S: Final = 0.5
+"""The pause between two polls of a new version, which adds little to a start of several seconds."""
+
+
+class Releaser:
+    """Performs the steps of a plan.
+
+    Attributes:
+        done: The steps whose new version at least one machine has accepted.
+        suspended: The programs that were stopped on the machines that they leave.
+        removed: The programs whose removal from those machines has begun.
+        restarts: The sentences that say why the deploy has started a program's old version.
+        health: The checks of the versions that are already accepted.
+    """
+
+    def __init__(self, context: DeployContext) -> None:
+        self._context = context
+        self._fleet = context.fleet
+        self._writer = context.writer
+        self._reporter = context.reporter
+        self._progress = context.progress
+        self._clock = context.clock
+        self._timeout_s = context.timeout_s
+
+        self.done = list[Step]()
+        self.suspended = set[str]()
+        self.removed = set[str]()
+        self.restarts = dict[str, list[str]]()
+
+        self._trials = TrialWatcher(context)
+        self.health = HealthChecks(context, self.done, self.restarts)
+
+    def perform(self, step: Step) -> Waiting[None]:
+        """Bring a program into the state that the file describes, or raise ``Failed``."""
+        if step.is_removed:
+            self._remove_from_old_machines(step)
+            if step.kind == "job" and self._fleet.is_removal:
+                yield from self.await_runs(step.name)
+        elif step.kind == "service":
+            yield from self._release_service(step)
+        elif step.kind == "worker":
+            yield from self._release_worker(step)
+        elif step.runs_once:
+            yield from self._release_one_time_job(step)
+        else:
+            yield from self._release_scheduled_job(step)
+
+        # Wait until the old version has stopped. The new callers of later steps must not reach it,
+        # and it needs its token, which ``finish_step`` may revoke, for as long as it runs.
+        yield from self._await_drain(step.name, [*step.changing, *step.leaving])
+
+        self._writer.finish_step(step)
+        report_removal(self._reporter, step)
+        if step.kind == "job":
+            self._report_ongoing_runs(step)
+
+    def pause(self) -> None:
+        """Sleep until the next poll, after telling the registry that the deploy still runs."""
+        self._writer.refresh()
+        self._clock.sleep(_POLL_S)
+
+    def end_trials(self) -> Waiting[None]:
+        """Let all versions that are not accepted drain together, on the machines that respond."""
+        stopping = dict[str, list[str]]()
+        for name, machine in self._fleet.machines.items():
+            with suppress(WaypostError):  # The withdrawal that follows reports a lost machine.
+                for program in machine.end_trials():
+                    stopping.setdefault(program, []).append(name)
+
+        for program, machines in stopping.items():
+            with suppress(WaypostError):
+                yield from self._await_drain(program, machines)
+
+    def await_left_out_machines(self, names: Collection[str]) -> Waiting[list[str]]:
+        """Wait for some programs to stop on the machines that are left out.
+
+        Returns:
+            The machines on which any of them still runs after the timeout.
+        """
+        deadline_s = self._clock.now() + self._timeout_s
+
+        while late := self._still_running(names):
+            if self._clock.now() > deadline_s:
+                return late
+            self._progress.show(listed(late), "Its programs are stopping.")
+            yield
+        return []
+
+    def await_runs(self, name: str) -> Waiting[None]:
+        """Return once a job runs nowhere, so that a removal can stop its callees."""
+        for host_name, machine in self._fleet.machines.items():
+            while runs := machine.ongoing_runs(name):
+                text = (
+                    f"Waiting for its run to end on {host_name}. To stop it, run "
+                    f"'systemctl stop {runs[0].unit}' there."
+                )
+                self._progress.show(f"{name} {runs[0].version}", text, "running")
+                yield
+
+    def _still_running(self, names: Collection[str]) -> list[str]:
+        """Return the machines that are left out, and still run any of some programs."""
+        left_out = self._writer.stopping  # Those that were still running when the deploy began.
+        if not left_out:
+            return []
+
+        alive = self._fleet.lead.read_record().alive
+        stopping = sorted(left_out & alive.keys())
+        return [machine for machine in stopping if not set(names).isdisjoint(alive[machine])]
+
+    # The four kinds of program
+
+    def _release_service(self, step: Step) -> Waiting[None]:
+        """Start the new version beside the old one, and let the registry judge it."""
+        if step.has_data:
+            yield from self._stop_on_old_machines(step)
+
+        if step.is_canary and step.starts_replicas and step.old_versions:
+            # Without a healthy old version, the registry would skip the canary.
+            yield from self._trials.await_old_version(step)
+
+        verdicts = list[Verdict]()
+        begun_versions = set[str]()
+        for batch in step.batches:
+            version = step.versions[batch[0]]
+            if version not in begun_versions:
+                begun_versions.add(version)
+                yield from self._trials.forget_attempt(step, version)
+
+            instance_ids = self._start(step, batch)
+            verdict = yield from self._trials.await_verdict(step, version, instance_ids)
+            verdicts.append(verdict)
+        self._trials.require_no_crash(step)
+
+        # There is no yield between here and the report. Another step therefore cannot fail while
+        # only some of the machines have accepted this version.
+        if step.has_data:
+            # Remove the program first, so that an interruption cannot leave it on two machines.
+            self._remove_from_old_machines(step)
+            self._accept_everywhere(step)
+        else:
+            # Accept first, so that an interruption cannot leave the service on no machine.
+            self._accept_everywhere(step)
+            self._remove_from_old_machines(step)
+
+        self._report_service(step, verdicts)
+        yield from self.health.check_unchanged(step)
+
+    def _report_service(self, step: Step, verdicts: Sequence[Verdict]) -> None:
+        """Say how a service's new version was accepted, if it has one."""
+        if not step.is_canary:
+            verdicts = [_without_earlier_rollout(verdict) for verdict in verdicts]
+
+        passed = [verdict for verdict in verdicts if verdict.phase == "passed"]
+        if passed:
+            report_step(self._reporter, step, "accepted", passed[0].why)
+        elif step.is_restart:
+            report_step(self._reporter, step, "restarted")
+        elif verdicts:
+            reasons = f"{step.why_no_canary} {verdicts[0].why}".strip()
+            why = reasons or "No old version was running to compare it with."
+            report_step(self._reporter, step, "running, not judged", why)
+
+    def _release_worker(self, step: Step) -> Waiting[None]:
+        """Start the new version beside the old one, and accept it if it stays up."""
+        yield from self._stop_on_old_machines(step)
+
+        for batch in step.batches:
+            self._start(step, batch)
+            yield from self._trials.await_uptime(step, batch)
+        self._trials.require_no_crash(step)
+
+        # Remove it first, so that an interruption cannot leave it on its old and its new machines.
+        self._remove_from_old_machines(step)
+        self._accept_everywhere(step)
+
+        if step.starts_replicas:
+            why = f"It has stayed up for {STEADY_S:g} s."
+            result = "restarted" if step.is_restart else "running, not judged"
+            report_step(self._reporter, step, result, why)
+        yield from self.health.check_unchanged(step)
+
+    def _release_scheduled_job(self, step: Step) -> Waiting[None]:
+        """Replace the timers. No run takes place, so nothing can be judged."""
+        yield from self._stop_on_old_machines(step)
+
+        for batch in step.batches:
+            self._start(step, batch)
+
+        # Remove it first, so that an interruption cannot leave it on its old and its new machines.
+        self._remove_from_old_machines(step)
+        self._accept_everywhere(step)
+
+        if step.starts_replicas:
+            report_step(self._reporter, step, "scheduled")
+        yield from self.health.check_unchanged(step)
+
+    def _release_one_time_job(self, step: Step) -> Waiting[None]:
+        """Run the job to its end, on one machine after another."""
+        if step.has_data:
+            yield from self._stop_on_old_machines(step)
+
+        for machine in step.changing:
+            self._start(step, [machine])
+            yield from self._trials.await_success(step, machine)
+            self._accept(step, machine)  # A run cannot be undone, so it counts at once.
+
+        self._remove_from_old_machines(step)
+
+        if step.starts_replicas:
+            report_step(self._reporter, step, "done")
+        else:
+            report_unchanged(self._reporter, step)
+
+    def _report_ongoing_runs(self, step: Step) -> None:
+        """Name the runs of a job that the deploy neither waits for nor interrupts."""
+        for machine in sorted({*step.old, *step.versions}):
+            for run in self._fleet.machines[machine].ongoing_runs(step.name):
+                self._reporter.warning(describe_run(step, machine, run))
+
+    # Changing the machines
+
+    def _start(self, step: Step, batch: Sequence[str]) -> dict[str, list[str]]:
+        """Start the trial of a version, and return the ids of its instances on each machine."""
+        instance_ids = dict[str, list[str]]()
+        for machine in batch:
+            self._resume_if_superseded(step, machine)
+            self._fleet.machines[machine].start(step.name, step.versions[machine], step.job_key)
+            instance_ids[machine] = self._context.instance_ids(step, machine)
+
+        self._progress.reset(f"{step.name} {step.versions[batch[0]]}")
+        return instance_ids
+
+    def _accept_everywhere(self, step: Step) -> None:
+        for machine in step.changing:
+            self._accept(step, machine)
+
+        for machine in step.unchanged:
+            self._resume_if_superseded(step, machine)
+
+    def _resume_if_superseded(self, step: Step, machine: str) -> None:
+        """Start an installed version again that an earlier deploy has stopped on a machine.
+
+        Nothing happens unless this release wants exactly that version there.
+        """
+        if machine in step.superseded and step.keeps_version(machine):
+            self._fleet.machines[machine].resume([step.name])
+            self._writer.accept(step, machine, step.old[machine])
+
+            restarts = self.restarts.setdefault(step.name, [])
+            restarts.append(f"An earlier deploy had stopped it on {machine}.")
+
+    def _accept(self, step: Step, machine: str) -> None:
+        if step not in self.done:
+            self.done.append(step)
+
+        accepted = self._fleet.machines[machine].accept(step.name)
+        self._writer.accept(step, machine, accepted)
+
+    def _stop_on_old_machines(self, step: Step) -> Waiting[None]:
+        """Stop a program that must not run beside its successor on another machine."""
+        for machine in step.leaving:
+            self.suspended.add(step.name)
+            self._fleet.machines[machine].suspend(step.name)
+        yield from self._await_drain(step.name, step.leaving)
+
+        if step.has_data:
+            # Forbid it there in the record too, so that it stays stopped even after a boot.
+            self._writer.retire_old_machines(step)
+            yield from self._stop_on_left_out_machines(step)
+
+    def _stop_on_left_out_machines(self, step: Step) -> Waiting[None]:
+        """Wait for a program with data to stop on the machines that are left out, or fail.
+
+        The deploy cannot reach those machines. The program stops there by itself when it sees the
+        record, and must have done so before it starts anywhere else.
+        """
+        will_start = step.starts_replicas or bool(step.superseded)
+        may_run_elsewhere = bool(self._writer.stopping)
+        if not (will_start and may_run_elsewhere):
+            return
+
+        late = yield from self.await_left_out_machines([step.name])
+        self._writer.end_tokens([step.name])  # This also cuts off a program that has not stopped.
+        if late:
+            why = (
+                f"It has not stopped on {listed(late)} within {self._timeout_s:g} s (--timeout), "
+                "so its token there has ended. Make sure that it has stopped, and deploy again."
+            )
+            raise Failed("failed", why, listed(step.versions.values()))
+
+    def _remove_from_old_machines(self, step: Step) -> None:
+        for machine in step.leaving:
+            self.removed.add(step.name)
+            self._fleet.machines[machine].remove(step.name)
+
+    def _await_drain(self, name: str, machines: Iterable[str]) -> Waiting[None]:
+        """Return once the replicas that some machines have begun to stop have ended."""
+        began_s = self._clock.now()
+
+        for machine in machines:
+            while versions := self._fleet.machines[machine].finish_stop(name):
+                elapsed_s = self._clock.now() - began_s
+                text = f"Waiting for it to stop on {machine} ({elapsed_s:.0f} s)."
+                self._progress.show(f"{name} {listed(versions)}", text)
+                yield
+
+
+def _without_earlier_rollout(verdict: Verdict) -> Verdict:
+    """Drop the details of a rollout from the verdict on a version that had no canary this time.
+
+    If such a verdict has a phase, it describes the rollout of an earlier deploy.
+    """
+    return Verdict(verdict.state) if verdict.phase else verdict

@@ -1,0 +1,98 @@
+"""Decides when each step of a plan begins, and lets independent services proceed together.
+
+A step is a generator that yields whenever it has to wait. The steps take turns in one thread, so
+no other step changes a machine or the record between two yields. If one step fails, the others
+never continue after their latest yield.
+"""
+
+from collections.abc import Callable, Generator, Sequence
+from typing import TypeAlias, TypeVar
+
+from waypost._deploy.planning.plan import Plan
+from waypost._deploy.planning.step import Step
+
+_T = TypeVar("_T")
+
+Waiting: TypeAlias = Generator[None, None, _T]
+"""A procedure that yields whenever it has to wait, and then returns a result."""
+
+
+class Schedule:
+    """Performs the steps of a plan. ``pause`` sleeps between two turns.
+
+    Attributes:
+        current: The step that has had the latest turn. If ``run`` raises, this step has failed.
+    """
+
+    def __init__(self, plan: Plan, pause: Callable[[], None]) -> None:
+        self._plan = plan
+        self._pause = pause
+
+        self._procedures = dict[str, Waiting[None]]()
+        self.current: Step | None = None
+
+    @property
+    def ongoing(self) -> list[Step]:
+        """The steps that have begun, and have not ended."""
+        return [step for step in self._plan.steps if step.name in self._procedures]
+
+    def run(self, perform: Callable[[Step], Waiting[None]]) -> None:
+        """Return when all steps have ended, or raise the first exception of a step."""
+        unfinished = self._take_turns(self._plan.steps, perform)
+        while unfinished:
+            self._pause()
+            unfinished = self._take_turns(unfinished, perform)
+
+    def wait_for(self, procedure: Waiting[_T]) -> _T:
+        """Run a procedure that is not a step, and return its result."""
+        while True:
+            try:
+                next(procedure)
+            except StopIteration as end:
+                result: _T = end.value
+                return result
+            self._pause()
+
+    def _take_turns(
+        self, steps: Sequence[Step], perform: Callable[[Step], Waiting[None]]
+    ) -> list[Step]:
+        """Run each step that may proceed until it waits, and return the unfinished ones."""
+        unfinished = list[Step]()
+        for step in steps:
+            if any(self._must_follow(step, earlier) for earlier in unfinished):
+                unfinished.append(step)
+                continue
+
+            self.current = step
+            if step.name not in self._procedures:
+                self._procedures[step.name] = perform(step)
+
+            try:
+                next(self._procedures[step.name])
+            except StopIteration:
+                del self._procedures[step.name]
+            else:
+                unfinished.append(step)
+        return unfinished
+
+    def _must_follow(self, step: Step, earlier: Step) -> bool:
+        """Return True if a step may only begin once an earlier one of the plan has ended."""
+        if self._plan.attempt.is_rollback or _runs_alone(step) or _runs_alone(earlier):
+            return True
+        return earlier.name in step.prerequisites
+
+
+def _runs_alone(step: Step) -> bool:
+    """Return True if no other step may be in progress together with this one.
+
+    The failure of one step undoes all steps in progress. Steps therefore overlap only if they
+    start a service, and can be undone without harm.
+    """
+    if step.kind != "service" or step.is_removed:
+        return True
+
+    # Undoing a start with data would give new data to old code. Undoing a step that has stopped
+    # the old version, or has left a machine, would interrupt the service a second time.
+    resumes_stopped_version = bool(step.superseded)
+    starts_with_data = step.has_data and (step.starts_replicas or resumes_stopped_version)
+    return starts_with_data or step.stops_first or bool(step.leaving)
