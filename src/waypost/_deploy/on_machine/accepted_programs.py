@@ -28,6 +28,7 @@ from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.unit_stopper import tell
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import states_of, systemctl
+from waypost._os.machine_id import machine_id
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation
 
@@ -146,6 +147,7 @@ class AcceptedPrograms:
                 machine=self._machine,
                 version=accepted.version,
                 deploy=deploy,
+                machine_id=machine_id(self._root),
             )
             self._state.store_confirmation(confirmation)
 

@@ -23,11 +23,12 @@ older build than the nodes. A record holds no secret. It refers to a machine by 
 """
 
 import re
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
-from waypost._protocol.versions import V1
+from waypost._protocol.versioned import since
+from waypost._protocol.versions import V1, V2
 from waypost.model import ServiceName
 
 RECORD_BYTES_MAX: Final = 512 << 10
@@ -55,6 +56,10 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """The number of the latest deploy that has confirmed this version for the machine."""
     holder: str = ""
     """The identity that obtained the program's token for the machine, or "" if an admin did."""
+    machine_id: Annotated[str, since(V2)] = ""
+    """The machine's id, by which a deploy recognizes it under another name, or "" if unknown."""
+    former_names: Annotated[tuple[str, ...], since(V2)] = ()
+    """The machine's earlier names, which its running replicas and its tokens may still have."""
 
 
 class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +132,8 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     """
     rejections: dict[str, tuple[str, ...]] = {}
     """The latest versions of each service whose rejection a deploy has seen."""
+    id: Annotated[str, since(V2)] = ""
+    """A random text that tells this record from another cluster's record of the same source."""
 
     @property
     def is_removed(self) -> bool:
@@ -163,6 +170,10 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     version: str
     deploy: int
+    machine_id: str = ""
+    """The id that the machine had then, or "" if it is unknown."""
+    record_id: str = ""
+    """The ``id`` of the deploy's record, or "" if that had none."""
 
 
 Supersession = Literal["replaced", "moved", "left out"]
@@ -183,6 +194,9 @@ def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersessio
     number than ``own.deploy`` stops the program. An outdated record, as on a node that has just
     returned or after a restore, therefore never stops a program that a later deploy confirmed.
     """
+    if record.id and own.record_id and record.id != own.record_id:
+        return None  # The registry has another cluster's backup.
+
     program = record.programs.get(own.program)
 
     if program is not None and own.machine in program.machines:
