@@ -40,6 +40,16 @@ class Standing(msgspec.Struct, frozen=True):
     """Whether the request has asked for a fresh catalog, and the node has caught up."""
 
 
+def is_copy(own: Confirmation, name: str, machine_id: str) -> bool:
+    """Return True if a confirmation was written for another machine, whose disk this one has.
+
+    ``name`` and ``machine_id`` are this machine's short name and id. One difference proves nothing,
+    because a host can be renamed or get a new id. An unknown id is no difference.
+    """
+    has_other_id = bool(machine_id and own.machine_id) and machine_id != own.machine_id
+    return has_other_id and name != own.machine
+
+
 def way_back(machine: str) -> str:
     """Return the sentence that explains how to bring a machine back."""
     return f"To bring {machine} back, deploy with it in --ssh. That removes what has moved away."
