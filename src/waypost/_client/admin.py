@@ -12,6 +12,7 @@ import msgspec
 
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import unreachable
+from waypost._client.link.remembered_members import known_addresses
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import parse_connection_string
@@ -195,9 +196,11 @@ async def _reach(server: str) -> NodeConnection:
     """Connect to the first reachable node of a connection string."""
     whys: dict[Address, str] = {}
     registry = parse_connection_string(server)
-    for address in registry.addresses:
+    origin = ClientOrigin(registry)
+    for address in known_addresses(registry):
+        is_remembered = address not in registry.addresses
         try:
-            return await open_connection(address, CONNECT_S, ClientOrigin(registry))
+            return await open_connection(address, CONNECT_S, origin, is_remembered=is_remembered)
         except Unauthenticated:
             raise
         except Unavailable as error:

@@ -32,15 +32,28 @@ def open_cache_file(path: Path) -> BinaryIO:
     )
 
 
-def replace_cache_file(path: Path, content: bytes) -> None:
-    """Atomically replace a file with one that only this user can read. The file is not synced."""
+def replace_cache_file(path: Path, content: bytes, *, is_durable: bool = False) -> None:
+    """Atomically replace a file with one that only this user can read.
+
+    The file is synced only if ``is_durable`` is set.
+    """
     temporary = path.with_suffix(f".{os.urandom(8).hex()}.tmp")
     try:
         with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             file.write(content)
+            if is_durable:
+                file.flush()
+                os.fsync(file.fileno())
         temporary.replace(path)
     finally:
         temporary.unlink(missing_ok=True)
+
+    if is_durable:
+        directory = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
 
 
 def directory_beside(connection_file: Path) -> Path:

@@ -21,6 +21,8 @@ import msgspec
 
 from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
+from waypost._client.link.own_node import learn_from_own_node, own_node_addresses
+from waypost._client.link.remembered_members import known_addresses
 from waypost._net.host_names import server_names
 from waypost._os.cache_files import replace_cache_file
 from waypost._os.signals import on_signals
@@ -97,8 +99,7 @@ class _Inquiry:
             warn(with_cause("Cannot ask the registry whether this program may run", error))
             return self
 
-        for address in registry.addresses:
-            self._tasks.append(asyncio.create_task(self._keep_asking(registry, address)))
+        self._tasks.append(asyncio.create_task(self._ask_known_nodes(registry)))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -114,6 +115,19 @@ class _Inquiry:
             async with asyncio.timeout(timeout_s):
                 await self._decided.wait()
         self._wants_fresh = False
+
+    async def _ask_known_nodes(self, registry: ConnectionString) -> None:
+        """Ask each node, including those of which the program's other clients learn meanwhile."""
+        # A program that has not run for long may know no node that still exists.
+        own_node = own_node_addresses(registry) if self._wants_fresh else []
+
+        asked = set[Address]()
+        while True:
+            for address in *known_addresses(registry), *own_node:
+                if address not in asked:
+                    asked.add(address)
+                    self._tasks.append(asyncio.create_task(self._keep_asking(registry, address)))
+            await asyncio.sleep(STANDING_INTERVAL_S)
 
     async def _keep_asking(self, registry: ConnectionString, address: Address) -> None:
         # The request also works without a token, so send one only over TLS.
@@ -169,6 +183,8 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
     A superseded service or worker waits until its confirmation changes. It keeps asking, so that
     the nodes can report it.
     """
+    await learn_from_own_node(server)
+
     while True:
         own = _read(path, Confirmation)
         if own is None:

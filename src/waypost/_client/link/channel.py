@@ -12,6 +12,7 @@ A client is *static* if its address lists instances instead of a registry. It ne
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, Literal, Protocol
 
 from waypost._client.link.channel_signals import AttemptInterrupter, LeaveRequest
@@ -20,6 +21,11 @@ from waypost._client.link.failover import Attempt, NodeFailover, describe_failur
 from waypost._client.link.hand_over import HandOvers
 from waypost._client.link.node_search import NodeSearch, parse_node_addresses
 from waypost._client.link.node_tls import SlowHandshake, WrongRegistry
+from waypost._client.link.remembered_members import (
+    former_members,
+    known_addresses,
+    remember_members,
+)
 from waypost._client.link.spread import FirstMove
 from waypost._client.link.token_warning import TokenWarning
 from waypost._client.settings.options import ConnectOptions
@@ -103,6 +109,11 @@ class Channel:
 
         # Connecting
         self._failover = NodeFailover(options.addresses, random)
+        self._given = options.addresses
+        if options.registry is not None:
+            known = known_addresses(options.registry)
+            self._failover.recall(known, former_members(options.registry))
+        self._remembered = set(self._failover.addresses).difference(self._given)
         self._attempts = AttemptInterrupter()
         self._has_skipped_first_node = False
 
@@ -340,7 +351,8 @@ class Channel:
 
     async def _open_connection(self, address: Address, timeout_factor: int = 1) -> NodeConnection:
         timeout_s = self._connect_timeout_s * timeout_factor
-        return await open_connection(address, timeout_s, self.identity)
+        is_remembered = address in self._remembered
+        return await open_connection(address, timeout_s, self.identity, is_remembered=is_remembered)
 
     async def _use_until_lost(self, connection: NodeConnection) -> None:
         """Use ``connection``, and return when the client is disconnected.
@@ -401,10 +413,10 @@ class Channel:
         self._leave_request.clear()
         connection.on_going = self.leave
         connection.on_silent = self.leave
-        connection.on_nodes = self._learn_nodes
+        connection.on_nodes = partial(self._learn_nodes, connection)
 
         self._failover.moved(connection.address)
-        discovered = self._learn_nodes(connection.welcome.members)
+        discovered = self._learn_nodes(connection, connection.welcome.members)
         if discovered and not self._has_connected:
             self._first_move.schedule(discovered)
 
@@ -443,11 +455,14 @@ class Channel:
 
     # The addresses of the nodes
 
-    def _learn_nodes(self, nodes: Sequence[str]) -> list[Address]:
-        """Store the addresses that a node has advertised, and return the new ones."""
-        discovered = self._failover.learn(parse_node_addresses(nodes))
+    def _learn_nodes(self, connection: NodeConnection, nodes: Sequence[str]) -> list[Address]:
+        """Store the addresses that a node has advertised, and return those that were not given."""
+        members = parse_node_addresses(nodes)
+        self._failover.learn(members)
+        if connection.registry is not None:
+            remember_members(connection.registry, members)
         self._prefetch_names()
-        return discovered
+        return [address for address in dict.fromkeys(members) if address not in self._given]
 
     def _prefetch_names(self) -> None:
         """Resolve all addresses in advance, so that a failover does not wait for a name server."""

@@ -515,9 +515,11 @@ async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
 
 
 async def open_connection(
-    address: Address, timeout_s: float, origin: ClientOrigin
+    address: Address, timeout_s: float, origin: ClientOrigin, *, is_remembered: bool = False
 ) -> NodeConnection:
     """Connect to a node and perform the handshake. The timeout excludes the name lookup.
+
+    An address that ``is_remembered`` from an earlier process is used only with a fingerprint.
 
     Raises:
         Unavailable: The connection failed. The message is only the cause, which callers
@@ -527,6 +529,8 @@ async def open_connection(
     registry = None if origin.registry is None else origin.registry.present()
     fingerprint = "" if registry is None else registry.fingerprint
     jwt_file = None if registry is None else registry.jwt_file
+    if is_remembered and not fingerprint:  # The connection file has been replaced.
+        raise Unavailable("a remembered address needs a fingerprint")
 
     connection = NodeConnection(address, origin)
     connection.registry = registry

@@ -132,6 +132,12 @@ class NodeFailover:
         self._at = 0
         return fresh
 
+    def recall(self, known: Sequence[Address], former: Sequence[Address]) -> None:
+        """Add the addresses from an earlier process, and put those of former members last."""
+        others = [address for address in known if address not in self._order]
+        order = self._order + _shuffled(others, self._random)
+        self._order = sorted(order, key=lambda address: address in former)
+
     def next(self) -> Attempt:
         """Return the next connection attempt."""
         return Attempt(self._order[self._at], self._wait_ms(), self._timeout_factor())
