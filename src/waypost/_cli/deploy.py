@@ -14,12 +14,14 @@ from waypost._cli import exits, output
 from waypost._cli.machine_options import chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
 from waypost._deploy import connection
+from waypost._deploy.on_machine import requests
+from waypost._deploy.planning import remote
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._os.terminal import visible, warn
 from waypost._protocol.native.applications import short_name
 
 _THIS_MACHINE: Final = ""
-"""The target for which ``connection.connect`` starts a local process instead of ssh."""
+"""The target for which ``remote.connect`` starts a local process instead of ssh."""
 _COLORS: Final = {
     "accepted": "green",
     "done": "green",
@@ -149,7 +151,7 @@ def deploy(
     # A deploy starts this command again on each machine, with a hidden option. That process only
     # carries out the requests that arrive on its standard input.
     if is_machine:
-        connection.serve_standard_streams()
+        requests.serve_standard_streams()
         return exits.OK
 
     names = [name.strip() for name in targets.split(",") if name.strip()]
@@ -160,9 +162,7 @@ def deploy(
 
     environment = chosen_environment(namespace)
     with ExitStack() as stack:
-        machines = [
-            stack.enter_context(connection.connect(name)) for name in names or [_THIS_MACHINE]
-        ]
+        machines = [stack.enter_context(remote.connect(name)) for name in names or [_THIS_MACHINE]]
         path = folder if names else str(Path(folder).absolute())
         options = DeployOptions(
             timeout_s=timeout,

@@ -23,7 +23,7 @@ from waypost._cli.machine_options import (
     program_namespace_option,
     targets_in,
 )
-from waypost._deploy.connection import Lost
+from waypost._deploy.connection import Lost, in_background, write_all
 from waypost._deploy.operate import one_off_unit
 from waypost._deploy.operate.channel import (
     CHUNK_BYTES,
@@ -37,10 +37,8 @@ from waypost._deploy.operate.channel import (
     Ready,
     Start,
     WindowSize,
-    in_background,
     open_channel,
     serve_standard_streams,
-    write_all,
 )
 from waypost._deploy.operate.inventory import DeployedProgram, Selection, not_found
 from waypost._os.terminal import warn

@@ -26,13 +26,13 @@ from waypost._cli.machine_options import (
     targets_in,
 )
 from waypost._cli.options import is_json_chosen, json_option, parse_local_time
+from waypost._deploy.connection import in_background
 from waypost._deploy.operate import journal
 from waypost._deploy.operate.channel import (
     Channel,
     Inventory,
     LogLine,
     LogQuery,
-    in_background,
     open_channel,
     serve_standard_streams,
 )

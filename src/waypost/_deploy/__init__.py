@@ -7,7 +7,7 @@ The folders are named after where their code runs:
   process uses the release folder, systemd and the registry.
 - ``operate`` has both sides of ``waypost exec`` and ``waypost logs``.
 
-They share the modules beside this file. ``connection`` reaches a machine, and ``messages`` has the
-values of a deploy that travel there. ``units``, ``state`` and ``manifests`` describe the files on a
-machine, and ``systemctl`` and ``systemd_host`` change it.
+They share the modules beside this file. ``connection`` reaches a machine, ``greeting`` compares
+the two builds, and ``messages`` has the values of a deploy that travel there. ``units``, ``state``
+and ``manifests`` describe the files on a machine, and ``systemctl`` and ``systemd_host`` change it.
 """

@@ -9,7 +9,7 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import job, service, timer, worker
 from waypost._cli.machine_options import chosen_programs
-from waypost._deploy.connection import Lost
+from waypost._deploy.connection import Connection, Lost
 from waypost._deploy.operate.channel import Channel, Heartbeat, LogLine, LogQuery, Output
 from waypost._deploy.operate.inventory import (
     DeployedProgram,
@@ -179,18 +179,20 @@ def test_huge_entry_hides_no_other() -> None:
 
 def test_impossible_time_is_an_error_of_its_machine() -> None:
     wire = io.BytesIO()
-    Channel(wire, wire).send(LogLine(2**62, "api", "r1", "1", is_from_systemd=False, text=""))
+    Channel(Connection(wire, wire)).send(
+        LogLine(2**62, "api", "r1", "1", is_from_systemd=False, text="")
+    )
     wire.seek(0)
 
     with pytest.raises(Rejected, match="m2: A message is invalid"):
-        Channel(wire, wire, "m2").receive()
+        Channel(Connection(wire, wire, "m2")).receive()
 
 
 def test_cut_message_is_a_lost_connection() -> None:
     wire = io.BytesIO()
     for message in Heartbeat(), Output(b"\0\xff"), Output(b"more"):
-        Channel(wire, wire).send(message)
-    channel = Channel(io.BytesIO(wire.getvalue()[:-1]), wire)
+        Channel(Connection(wire, wire)).send(message)
+    channel = Channel(Connection(io.BytesIO(wire.getvalue()[:-1]), wire))
 
     assert channel.receive() == Output(b"\0\xff")
     with pytest.raises(Lost):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from waypost._cli import exits
 from waypost._cli.client_log import log_warnings
 from waypost._cli.proxy import serving
+from waypost._deploy.connection import Connection
 from waypost._deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
 from waypost._deploy.operate.one_off_process import OneOffProcess
 from waypost._lifecycle.sockets import loopback_users
@@ -52,7 +53,7 @@ def run_one_off(caller: str, prepare: Callable[[], Surroundings]) -> int:
 
     The command's exit code goes to ``waypost exec``. The unit succeeds whatever that code is.
     """
-    channel = Channel(io.FileIO(0, "r", closefd=False), io.FileIO(os.dup(1), "w"))
+    channel = Channel(Connection(io.FileIO(0, "r", closefd=False), io.FileIO(os.dup(1), "w")))
     os.dup2(2, 1)  # Nothing but messages may reach the socket.
 
     try:

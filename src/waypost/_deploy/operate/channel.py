@@ -1,7 +1,7 @@
 """The messages that ``waypost exec`` and ``waypost logs`` exchange with a process on a machine.
 
-A deploy makes calls (``connection.py``), whereas these commands stream in both directions. Each
-message is a length followed by MessagePack. The machine first sends its ``Inventory``. Then:
+A deploy makes calls, whereas these commands stream in both directions. Each frame of the
+``connection`` holds MessagePack. The machine first sends its ``Inventory``. Then:
 
 - ``waypost exec`` sends ``Enter``, waits for ``Ready``, and sends ``Start``. ``Input`` and
   ``Output`` flow until the machine sends ``Exit``.
@@ -9,32 +9,29 @@ message is a length followed by MessagePack. The machine first sends its ``Inven
 
 The *client* is the ``waypost`` process that the user runs. The machine ends its work when the
 client's heartbeats stop.
+
+The messages after ``Enter`` reach a program's unit, which keeps the build that deployed it, and
+sends no greeting. Their encoding must therefore stay as it is.
 """
 
-import io
 import os
-import signal
 import socket
-import subprocess
 import sys
-import threading
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from typing import IO, Annotated, Final, TypeVar
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
 from waypost._deploy import connection, systemd_host
-from waypost._deploy.connection import Lost
+from waypost._deploy.connection import Connection, Dialect
+from waypost._deploy.greeting import greeting_for
 from waypost._deploy.operate.inventory import DeployedProgram, Selection, programs_on
 from waypost.errors import Rejected, WaypostError
 
 CHUNK_BYTES: Final = 65_536
 """The most that one read returns, which is the capacity of a pipe."""
-_LENGTH_BYTES: Final = 4
-_MESSAGE_BYTES_MAX: Final = 16 * 2**20
-"""More than any command line. It limits what a compromised program can make the client store."""
 _TIME_US_MAX: Final = 2**57
 """A time in the year 6536. A far later one could not be printed, and would end the whole log."""
 _HEARTBEAT_S: Final = 5.0
@@ -144,19 +141,14 @@ _M = TypeVar("_M", bound=Message)
 
 
 class Channel:
-    """One end of a connection, on unbuffered streams. Any thread may send, and one may receive."""
+    """The messages of a connection. Any thread may send, and one may receive."""
 
-    def __init__(self, incoming: IO[bytes], outgoing: IO[bytes], name: str = "") -> None:
-        self.incoming = incoming
-        self.outgoing = outgoing
-        self._prefix = f"{name}: " if name else ""
-        self._lock = threading.Lock()
+    def __init__(self, frames: Connection) -> None:
+        self.connection = frames
 
     def send(self, message: Message) -> None:
         """Send a message. The receiving thread notices a broken connection."""
-        body = msgspec.msgpack.encode(message)
-        with self._lock, suppress(OSError, ValueError):
-            write_all(self.outgoing, len(body).to_bytes(_LENGTH_BYTES) + body)
+        self.connection.send(msgspec.msgpack.encode(message))
 
     def receive(self) -> Message:
         """Return the next message that is no heartbeat.
@@ -170,99 +162,45 @@ class Channel:
             message = self._read_message()
 
         if isinstance(message, Failure):
-            raise Rejected(self._prefix + message.text)
+            raise Rejected(self.connection.prefix + message.text)
         return message
 
     def expect(self, kind: type[_M]) -> _M:
         """Like ``receive``, for a message of one kind."""
         message = self.receive()
         if not isinstance(message, kind):
-            raise self._garbled()
+            raise self.connection.garbled()
         return message
 
     def _read_message(self) -> Message:
-        length = int.from_bytes(self._read(_LENGTH_BYTES))
-        if length > _MESSAGE_BYTES_MAX:
-            raise self._garbled()
-
         try:
-            return _DECODER.decode(self._read(length))
+            return _DECODER.decode(self.connection.receive())
         except (msgspec.DecodeError, UnicodeDecodeError):
-            raise self._garbled() from None
-
-    def _read(self, count: int) -> bytes:
-        data = bytearray()
-        with suppress(OSError, ValueError):
-            while len(data) < count:
-                chunk = self.incoming.read(count - len(data))
-                if not chunk:
-                    break
-                data += chunk
-
-        if len(data) < count:
-            raise Lost(f"{self._prefix}The connection has ended.")
-        return bytes(data)
-
-    def _garbled(self) -> Rejected:
-        return Rejected(f"{self._prefix}A message is invalid. Install the same Waypost everywhere.")
+            raise self.connection.garbled() from None
 
 
-def write_all(stream: IO[bytes], data: bytes) -> None:
-    """Write to an unbuffered stream, which may take only a part at a time."""
-    while data:
-        written = stream.write(data)
-        data = data[written:]
-
-
-def in_background(function: Callable[..., object], *arguments: object) -> None:
-    """Run a function in a thread that does not delay the exit."""
-    threading.Thread(target=function, args=arguments, daemon=True).start()
+def greeting() -> bytes:
+    """Return the greeting of ``exec`` and ``logs``, which changes with any of their messages."""
+    return greeting_for([("message", _DECODER.type)])
 
 
 @contextmanager
 def open_channel(target: str, subcommand: str) -> Generator[Channel]:
     """Start a subcommand's process on a target of ``ssh``, or on this machine for ""."""
-    command = connection.machine_command(target, subcommand, *_CONNECT_TIMEOUT)
-    process = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    assert process.stdin is not None
-    assert process.stdout is not None
-
-    channel = Channel(process.stdout, process.stdin, target)
-    is_closed = threading.Event()
-
-    def keep_alive() -> None:
-        while not is_closed.wait(_HEARTBEAT_S):
-            channel.send(Heartbeat())
-
-    try:
-        with connection.explaining_ssh_failure(target, process):
-            connection.await_greeting(target, process.stdout)
-        in_background(keep_alive)
-        yield channel
-    finally:
-        is_closed.set()
-        process.stdin.close()
-        process.stdout.close()
-        with suppress(subprocess.TimeoutExpired):
-            process.wait(_CLOSE_S)
-        process.kill()
-        process.wait()
+    heartbeat = msgspec.msgpack.encode(Heartbeat())
+    dialect = Dialect(greeting(), heartbeat, _HEARTBEAT_S, _CLOSE_S, _CONNECT_TIMEOUT)
+    with connection.connect(target, subcommand, dialect) as machine:
+        yield Channel(machine)
 
 
 def serve_standard_streams(serve: Callable[[Channel], None]) -> None:
     """Run the machine's side: send the greeting and the inventory, and then call ``serve``."""
     assert sys.platform != "win32"
-    with suppress(OSError):
-        # Leave the terminal's session, so that Ctrl-C cannot interrupt the cleanup. This process
-        # notices the end of its input instead.
-        os.setsid()
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    client = connection.accept(greeting())
+    if client is None:
+        return
 
-    channel = Channel(io.FileIO(0, "r", closefd=False), io.FileIO(1, "w", closefd=False))
-    # The output of a shell's startup file may lack its last newline.
-    write_all(channel.outgoing, b"\n" + connection.GREETING)
-
+    channel = Channel(client)
     try:
         if os.geteuid() != 0:
             raise Rejected("Only root can do that. Use sudo, or name the machines with --ssh.")

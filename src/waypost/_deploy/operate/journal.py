@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from waypost._deploy import connection, systemd_host
+from waypost._deploy.connection import in_background
 from waypost._deploy.operate.channel import (
     CHUNK_BYTES,
     CaughtUp,
@@ -26,7 +27,6 @@ from waypost._deploy.operate.channel import (
     Failure,
     LogLine,
     LogQuery,
-    in_background,
 )
 from waypost._deploy.operate.inventory import DeployedProgram, programs_on
 from waypost.errors import Rejected
@@ -96,7 +96,7 @@ def serve(channel: Channel) -> None:
 
     def await_silence() -> None:
         """Discard the client's heartbeats, until they stop or the input ends."""
-        client_input = channel.incoming.fileno()
+        client_input = channel.connection.incoming.fileno()
         with suppress(OSError):
             while True:
                 readable, _, _ = select.select([client_input], [], [], connection.SILENCE_S)

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from waypost._deploy.connection import in_background, write_all
 from waypost._deploy.operate.channel import (
     CHUNK_BYTES,
     Channel,
@@ -24,8 +25,6 @@ from waypost._deploy.operate.channel import (
     Output,
     Start,
     WindowSize,
-    in_background,
-    write_all,
 )
 from waypost.errors import WaypostError
 

@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import Final
 
 from waypost._deploy import connection, systemd_host, units
-from waypost._deploy.operate.channel import CHUNK_BYTES, Channel, Enter, in_background, write_all
+from waypost._deploy.connection import in_background, write_all
+from waypost._deploy.operate.channel import CHUNK_BYTES, Channel, Enter
 from waypost._deploy.operate.inventory import DeployedProgram
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import systemctl
@@ -152,7 +153,7 @@ def _start(program: DeployedProgram, unit: str) -> socket.socket:
 def _relay(channel: Channel, unit_socket: socket.socket) -> None:
     """Copy both ways, until the unit has ended, or the client has ended or fallen silent."""
     ended = queue.SimpleQueue[None]()
-    client_input = channel.incoming.fileno()
+    client_input = channel.connection.incoming.fileno()
     unit_socket.settimeout(connection.SILENCE_S)  # Give up on a unit that stops reading.
 
     def to_unit() -> None:
@@ -172,7 +173,7 @@ def _relay(channel: Channel, unit_socket: socket.socket) -> None:
                 data = unit_socket.recv(CHUNK_BYTES)
                 if not data:
                     break
-                write_all(channel.outgoing, data)
+                write_all(channel.connection.outgoing, data)
         ended.put(None)
 
     in_background(to_unit)
