@@ -123,6 +123,10 @@ groups:
         expr: max by (job) (waypost_problems{kind="ProgramStopped"}) > 0
         labels: {severity: warning}
         annotations: {summary: "A machine has stopped programs that a later deploy has superseded.", runbook: "docs/reference/runbook.md#waypostprogramstopped"}
+      - alert: WaypostMountLost
+        expr: max by (job) (waypost_problems{kind="MountLost"}) > 0
+        labels: {severity: warning}
+        annotations: {summary: "A deployed program has lost a volume or a temporary path.", runbook: "docs/reference/runbook.md#waypostmountlost"}
       # Every node exports every rollout, so the next four rules combine the nodes that are not cut off.
       - alert: WaypostRolloutRolledBack
         expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutRolledBack"} unless on (job, instance) waypost_hears_majority == 0)

@@ -6,18 +6,21 @@ from typing import Any, Final, NamedTuple
 
 from waypost._client.core import ClientCore
 from waypost._client.provider.registration import Registration, note_crash, refusal_of, request_of
-from waypost._client.registry import Registry
+from waypost._client.registry import TTL_DEFAULT_S, Registry
 from waypost._client.settings.options import connect_options
 from waypost._client.settings.variables import NOT_REGISTERED
 from waypost._lifecycle.check_log import log_checks
+from waypost._lifecycle.claim import Claim
 from waypost._lifecycle.readiness_follower import ReadinessFollower
 from waypost._lifecycle.server import Ending, Events, Server
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
+from waypost._net.host_port import join_host_port
 from waypost._os.crashes import crash_at_exit
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.tasks import start_task
 from waypost.errors import Denied, Unavailable, WaypostError
+from waypost.model import Record
 
 log = SafeLogger("waypost.integrations")
 
@@ -29,6 +32,8 @@ _UPDATABLE: Final = {"meta", "tags", "version", "weight", "zone"}
 """The arguments that can change without a new registration."""
 _CLIENT_KEYS: Final = ("registry", "namespace", "registers")
 """The settings that configure the client, and are not arguments of the registration."""
+_REFUSED_S: Final = 30.0
+"""The pause before a refused replica tries again. Each attempt takes an entry in the log."""
 
 
 class Predecessor(NamedTuple):
@@ -45,6 +50,9 @@ class Registrar:
     The first ``update`` opens a client and registers the instance. A later one sends the settings
     that have changed, or registers anew if they cannot be updated. Once the instance is registered,
     background tasks follow its readiness and log its health checks. ``leave`` ends all of that.
+
+    A server with a ``Claim`` registers only when that allows it, and never gives up. Its client
+    stays open meanwhile, and each ``update`` takes another look at the instance id.
 
     Attributes:
         core: The client of the registry, or None while there is none.
@@ -73,6 +81,10 @@ class Registrar:
         """Whether the current registration has been announced. A refusal resets it."""
         self._check_log: asyncio.Task[None] | None = None
         """The task that logs the changes of the instance's checks."""
+        self._refused_at_s: float | None = None
+        """The event loop's time at which the registry has last refused the instance for good."""
+        self._why_waiting = ""
+        """The latest logged reason why the claim is waiting."""
 
     async def update(self, listening: Listening) -> None:
         """Bring the registry up to date with the server."""
@@ -85,6 +97,8 @@ class Registrar:
                 self.core.channel.resume()
 
         try:
+            if server.claim is not None:
+                await self._drop_failed_registration(server.claim)
             await self._apply(server.settings, listening)
         except WaypostError as error:
             self._report_refusal(error)
@@ -128,6 +142,9 @@ class Registrar:
 
         changed_keys = {key for key in old.keys() | new.keys() if old.get(key) != new.get(key)}
         if not changed_keys:
+            is_waiting = self._server.claim is not None and self.registration is None
+            if is_waiting and self.core is not None:
+                await self._start_registration(self.core, arguments)
             return
 
         # An update sends new values, so it cannot remove an argument.
@@ -153,8 +170,15 @@ class Registrar:
             self.readiness.verdict = "ready"
             return
 
-        core = ClientCore(options)
-        self.core = core
+        self.core = ClientCore(options)
+        await self._start_registration(self.core, arguments)
+
+    async def _start_registration(self, core: ClientCore, arguments: dict[str, Any]) -> None:
+        """Register the instance, unless its claim must wait."""
+        claim = self._server.claim
+        if claim is not None and not await self._is_id_free(claim, core, arguments):
+            return
+
         request = request_of(Registry(core).register(**arguments))
 
         predecessor = self.predecessor
@@ -173,7 +197,65 @@ class Registrar:
             if "wait" not in arguments:
                 self._applied = {}
             raise
+        except WaypostError:
+            self._refused_at_s = asyncio.get_running_loop().time()
+            raise
         self._server.report_to(core, self.registration)
+
+    async def _is_id_free(self, claim: Claim, core: ClientCore, arguments: dict[str, Any]) -> bool:
+        """Ask the registry who has the instance id, and return the claim's decision."""
+        loop = asyncio.get_running_loop()
+        if self._refused_at_s is not None and loop.time() < self._refused_at_s + _REFUSED_S:
+            return False
+
+        instance_id = arguments.get("id")
+        connection = core.channel.connection
+        try:
+            record = await _record_of(core, arguments["service"], instance_id)
+        except WaypostError as error:
+            claim.note_outage()
+            if core.channel.refusal is not None or not isinstance(error, Unavailable):
+                raise core.channel.refusal or error from None
+            self._log_wait("The registry is unavailable, and the client will keep retrying.", error)
+            return False
+
+        if core.channel.connection is not connection:
+            claim.note_outage()
+        if claim.may_register(record, loop.time(), arguments.get("ttl", TTL_DEFAULT_S)):
+            self._why_waiting = ""
+            return True
+
+        if record is not None:
+            address = join_host_port(record.instance.host, record.instance.port)
+            self._log_wait(
+                f"The instance at {address} has its id {instance_id}, so it waits until that is "
+                "gone. If this machine is a copy of another one, deploy with it in --ssh."
+            )
+        return False
+
+    def _log_wait(self, why: str, cause: object = "") -> None:
+        if why != self._why_waiting:
+            self._why_waiting = why
+            name = self._server.settings.name
+            log.warning("%s is not registered yet. %s", name, f"{why} {cause}".strip())
+
+    async def _drop_failed_registration(self, claim: Claim) -> None:
+        """Close a registration that has not succeeded or has ended, so that a new one follows."""
+        registration = self.registration
+        if registration is None:
+            return
+
+        if registration.state == "superseded":
+            claim.note_superseded()
+        elif registration.state == "refused":
+            self._refused_at_s = asyncio.get_running_loop().time()
+        elif registration.state != "pending" or refusal_of(registration) is not None:
+            return
+        # A pending registration is dropped too. It would be sent after an outage, without a look.
+
+        self._applied = {}
+        self.readiness.reset()
+        await self.leave()
 
     def _report_refusal(self, error: WaypostError) -> None:
         if not self.is_refused:
@@ -216,3 +298,9 @@ class Registrar:
         is_confirmed = registration.state != "leaving"
         if is_confirmed:
             self._events.deregistered(registration.instance, crash)
+
+
+async def _record_of(core: ClientCore, service: str, instance_id: str | None) -> Record | None:
+    """Return an instance as the whole cluster knows it now, or None if it is not registered."""
+    result = await Registry(core).resolve(service, health="any", consistency="linearizable")
+    return next((record for record in result.records if record.instance.id == instance_id), None)

@@ -9,6 +9,7 @@ from typing import Any, Literal
 
 from waypost._client.core import ClientCore
 from waypost._client.provider.registration import Registration
+from waypost._lifecycle.claim import Claim
 from waypost._lifecycle.messages import InFlight
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
@@ -40,6 +41,7 @@ class Server:
         library: The name of the server library, if Waypost's code runs inside it, or "".
         crash: How the server has crashed, or "".
         is_frozen: Whether all of the server's workers have stopped responding.
+        claim: Decides when a deployed replica may use its instance id. None for any other server.
     """
 
     def __init__(self, settings: InstanceSettings, listening: Listening | None = None) -> None:
@@ -52,6 +54,7 @@ class Server:
         self.crash = ""
         self.is_frozen = False
         self.other_ports: tuple[int, ...] = ()
+        self.claim: Claim | None = None
 
     @property
     def is_registrable(self) -> bool:

@@ -35,6 +35,7 @@ KINDS: Final = (
     "ReplicaMissing",
     "ReplicaUnrecorded",
     "ProgramStopped",
+    "MountLost",
     "RolloutRolledBack",
     "RolloutPaused",
     "RolloutStuck",

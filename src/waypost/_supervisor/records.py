@@ -12,10 +12,10 @@ Invariant: No error of the registry reaches the caller, and no outage delays the
 import asyncio
 import logging
 import secrets
-import socket
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -43,6 +43,7 @@ from waypost._supervisor.child import (
     status_text,
 )
 from waypost._supervisor.job_times import TimeLimit
+from waypost._supervisor.standing import confirmed_host
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
@@ -78,11 +79,17 @@ class Recorder:
     """
 
     def __init__(
-        self, name: str, kind: str, options: Mapping[str, Any], due_in_s: float | None = None
+        self,
+        name: str,
+        kind: str,
+        options: Mapping[str, Any],
+        due_in_s: float | None = None,
+        confirmation: Path | None = None,
     ) -> None:
         """Prepare the record of a worker or a job, with the options of ``waypost run``.
 
-        ``due_in_s`` is the time until the next run of a job with a schedule.
+        ``due_in_s`` is the time until the next run of a job with a schedule. ``confirmation`` is
+        the file of a deployed program, which names its machine.
         """
         self._name = name
         self._kind = kind
@@ -91,7 +98,7 @@ class Recorder:
         self._due_in_s = due_in_s
         self._limit = TimeLimit(name, options)
 
-        host = _printable(socket.gethostname())
+        host = _printable(confirmed_host(confirmation))
         version = _printable(options.get("version", ""))
         self._run = RecordRun(name, secrets.token_hex(8), host, version)
         self._session = secrets.token_urlsafe(16)

@@ -8,11 +8,17 @@ confirmation. It asks all nodes, because the nearest one may be stale. A stale n
 later deploy, so "stop" counts from any node. "Go" counts only from a *fresh* node, which has caught
 up with the others. A "stop" is called a *verdict*. It is final for the confirmation that was asked
 about, and says nothing about another one.
+
+A machine that boots from a copy of the disk has the same confirmation. It is kept from running the
+program if both its name and its id differ (``is_copy``). If only one differs, it could also be the
+confirmed machine, and is stopped only once it has seen the original alive (``_lifecycle.claim``).
 """
 
 import asyncio
 import os
 import signal
+import socket
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self, TypeVar
@@ -24,23 +30,28 @@ from waypost._client.link.node_tls import connect_to_node
 from waypost._client.link.own_node import learn_from_own_node, own_node_addresses
 from waypost._client.link.remembered_members import known_addresses
 from waypost._net.host_names import server_names
+from waypost._net.host_port import join_host_port
 from waypost._os.cache_files import replace_cache_file
+from waypost._os.machine_id import machine_id
 from waypost._os.signals import on_signals
 from waypost._os.terminal import warn
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.native import wire
-from waypost._protocol.native.applications import Confirmation, Supersession
+from waypost._protocol.native.applications import Confirmation, Supersession, short_name
 from waypost._protocol.native.programs import KILLED_AT_STOP
 from waypost._protocol.native.standing import (
+    LOST_INTERVAL_S,
     REASONS,
     STANDING_INTERVAL_S,
     StandingRequest,
     decode_standing,
+    is_copy,
     way_back,
 )
 from waypost._supervisor.child import Program, Stop
 from waypost.errors import WaypostError, with_cause
+from waypost.model import Instance
 
 START_WAIT_S: Final = 5.0
 """How long a start waits for a node that has caught up. It allows for an election."""
@@ -58,7 +69,8 @@ REFUSED_S: Final = 2.0
 LOOK_S: Final = 1.0
 """How often a stopped program reads its file. A deploy is waiting for it to start."""
 
-_T = TypeVar("_T")
+LostPaths = Callable[[], tuple[str, ...]]
+"""Returns the volumes and temporary paths that the program has lost."""
 
 
 class _Verdict(msgspec.Struct, frozen=True):
@@ -78,11 +90,30 @@ class _Verdict(msgspec.Struct, frozen=True):
         return f"{own.program} {own.version} must not run on {own.machine}, because {why}. {fix}"
 
 
+class _Original(msgspec.Struct, frozen=True):
+    """The evidence that this machine is a copy: its program was alive on another one."""
+
+    confirmation: Confirmation
+    address: str
+
+    @property
+    def text(self) -> str:
+        return _copy_text(self.confirmation, f"the original was running at {self.address}")
+
+
+_T = TypeVar("_T")
+_Reason = TypeVar("_Reason", _Verdict, _Original)
+_CACHE_FILES: Final = {_Verdict: "superseded.json", _Original: "original.json"}
+
+
 class _Inquiry:
     """Keeps asking all nodes about one confirmation, for the duration of a ``with`` block."""
 
-    def __init__(self, own: Confirmation, server: str, *, wants_fresh: bool) -> None:
+    def __init__(
+        self, own: Confirmation, server: str, *, wants_fresh: bool, lost_paths: LostPaths = tuple
+    ) -> None:
         self._own = own
+        self._lost_paths = lost_paths
         self._server = server
         self._wants_fresh = wants_fresh
         """Whether a start waits for a fresh node's answer, so that the nodes are asked often."""
@@ -139,8 +170,10 @@ class _Inquiry:
             try:
                 await _connect(connection, registry.fingerprint)
                 while connection.is_open:
-                    await self._ask(connection, token)
-                    interval_s = RETRY_S if self._wants_fresh else STANDING_INTERVAL_S
+                    lost = self._lost_paths()
+                    await self._ask(connection, token, lost)
+                    usual_s = LOST_INTERVAL_S if lost else STANDING_INTERVAL_S
+                    interval_s = RETRY_S if self._wants_fresh else usual_s
                     await asyncio.wait([connection.closed], timeout=interval_s)
             except OSError:  # This includes a timeout.
                 pass
@@ -151,8 +184,8 @@ class _Inquiry:
 
             await asyncio.sleep(pause_s)
 
-    async def _ask(self, connection: NodeConnection, token: str) -> None:
-        request = StandingRequest(self._own, self._wants_fresh, token)
+    async def _ask(self, connection: NodeConnection, token: str, lost: tuple[str, ...]) -> None:
+        request = StandingRequest(self._own, self._wants_fresh, token, lost)
         async with asyncio.timeout(RESPONSE_S):
             body = await connection.request(wire.STANDING, wire.encode(request))
 
@@ -181,7 +214,7 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
     """Return True once the program may start, or False if it is a job that must skip this run.
 
     A superseded service or worker waits until its confirmation changes. It keeps asking, so that
-    the nodes can report it.
+    the nodes can report it. One on a copy of its machine waits too, and needs no registry for that.
     """
     await learn_from_own_node(server)
 
@@ -190,12 +223,21 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
         if own is None:
             return True
 
+        if why := _why_copy(own):
+            warn(why)
+            if is_job:
+                return False
+
+            while _read(path, Confirmation) == own and _why_copy(own):  # noqa: ASYNC110
+                await asyncio.sleep(LOOK_S)
+            continue
+
         with _Inquiry(own, server, wants_fresh=True) as inquiry:
             await inquiry.wait(START_WAIT_S)
             if _read(path, Confirmation) != own:  # A deploy has changed the file meanwhile.
                 continue
 
-            verdict = inquiry.verdict or _remembered(own)
+            verdict = inquiry.verdict or _remembered(_Verdict, own)
             if verdict is None:  # The program also starts if no node has responded.
                 return True
 
@@ -208,7 +250,41 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
                 await asyncio.sleep(LOOK_S)
 
 
-async def _until_superseded(path: Path, server: str) -> _Verdict:
+def _why_copy(own: Confirmation) -> str:
+    """Return the message for a machine that is known to be a copy of the confirmed one, or ""."""
+    if is_copy(own, _own_name(), machine_id()):
+        return _copy_text(own, "both its name and its machine id differ")
+
+    original = _remembered(_Original, own)
+    return original.text if original is not None and _differs_from(own) else ""
+
+
+def _copy_text(own: Confirmation, evidence: str) -> str:
+    return (
+        f"{own.program} {own.version} must not run here, because this machine is a copy of "
+        f"{own.machine}: {evidence}. To use this machine, deploy with it in --ssh."
+    )
+
+
+def _differs_from(own: Confirmation) -> bool:
+    """Return True if this machine's name or its known id is not that of a confirmation."""
+    ids = {own.machine_id, machine_id()} - {""}
+    return _own_name() != own.machine or len(ids) > 1
+
+
+def _own_name() -> str:
+    return short_name(socket.gethostname())
+
+
+def confirmed_host(path: Path | None) -> str:
+    """Return the host name for a program's runs. A renamed host keeps its confirmed name."""
+    own = None if path is None else _read(path, Confirmation)
+    if own is None or own.machine == _own_name():
+        return socket.gethostname()
+    return own.machine
+
+
+async def _until_superseded(path: Path, server: str, lost_paths: LostPaths) -> _Verdict:
     """Wait for a verdict against the confirmation in the file, and return it.
 
     Whenever a deploy replaces the file, the inquiry starts again with the new confirmation.
@@ -219,7 +295,7 @@ async def _until_superseded(path: Path, server: str) -> _Verdict:
             await asyncio.sleep(STANDING_INTERVAL_S)
             continue
 
-        with _Inquiry(own, server, wants_fresh=False) as inquiry:
+        with _Inquiry(own, server, wants_fresh=False, lost_paths=lost_paths) as inquiry:
             while _read(path, Confirmation) == own:
                 if inquiry.verdict is not None:
                     return inquiry.verdict
@@ -227,19 +303,26 @@ async def _until_superseded(path: Path, server: str) -> _Verdict:
 
 
 class StandingGuard:
-    """Stops a running service or worker as SIGTERM does, once it is superseded.
+    """Stops a running service or worker as SIGTERM does, once it is superseded or a known copy.
+
+    Its requests also tell the nodes which paths the program has lost.
 
     A deploy often stops the same program through systemd at about the same time. A second stop
     signal would skip the drain, so the verdict and the first signal together count as one.
     """
 
-    def __init__(self, path: Path, server: str, stop_s: float) -> None:
+    def __init__(
+        self, path: Path, server: str, stop_s: float, lost_paths: LostPaths = tuple
+    ) -> None:
         """Store the settings. The program is killed if it takes more than ``stop_s`` to stop."""
         self._path = path
         self._server = server
         self._stop_s = stop_s
-        self._is_superseded = False
-        """Whether this guard has begun to stop the program because of a verdict."""
+        self._lost_paths = lost_paths
+        self._reasons = asyncio.Queue[_Verdict | _Original]()
+        """The reasons to stop the program, of which the first one counts."""
+        self._is_stopping = False
+        """Whether this guard has begun to stop the program."""
         self._has_signal = False
         """Whether a stop signal has arrived."""
 
@@ -252,25 +335,39 @@ class StandingGuard:
 
     def watch(self, program: Program, stop: Stop) -> Stop:
         """Start asking, and return the handler for the stop signals."""
-        task = asyncio.create_task(self._stop_when_superseded(program, stop))
-        program.ended.add_done_callback(lambda _: task.cancel())
+        asking = asyncio.create_task(self._await_verdict())
+        stopping = asyncio.create_task(self._stop_for_reason(program, stop))
+        program.ended.add_done_callback(lambda _: asking.cancel())
+        program.ended.add_done_callback(lambda _: stopping.cancel())
 
         def on_signal(number: int) -> None:
-            is_same_request = self._is_superseded and not self._has_signal
+            is_same_request = self._is_stopping and not self._has_signal
             self._has_signal = True
             if not is_same_request:
                 stop(number)
 
         return on_signal
 
-    async def _stop_when_superseded(self, program: Program, stop: Stop) -> None:
-        verdict = await _until_superseded(self._path, self._server)
+    def note_original(self, instance: Instance) -> None:
+        """Stop the program because another machine runs it, unless this is the confirmed one."""
+        own = _read(self._path, Confirmation)
+        if own is not None and _differs_from(own):
+            original = _Original(own, join_host_port(instance.host, instance.port))
+            _remember(original)
+            self._reasons.put_nowait(original)
+
+    async def _await_verdict(self) -> None:
+        verdict = await _until_superseded(self._path, self._server, self._lost_paths)
         _remember(verdict)
+        self._reasons.put_nowait(verdict)
+
+    async def _stop_for_reason(self, program: Program, stop: Stop) -> None:
+        reason = await self._reasons.get()
         if self._has_signal:
             return
 
-        self._is_superseded = True
-        warn(verdict.text)
+        self._is_stopping = True
+        warn(reason.text)
         stop(signal.SIGTERM)
 
         await asyncio.sleep(self._stop_s)  # systemd's timeout applies only to its own stops.
@@ -292,26 +389,26 @@ def _read(path: Path, kind: type[_T]) -> _T | None:
         return None
 
 
-def _verdict_file() -> Path | None:
-    """Return the file that keeps the latest verdict for a restart during an outage."""
+def _cache_file(kind: type[_Verdict | _Original]) -> Path | None:
+    """Return the file that keeps the latest reason of one kind for the next start."""
     # systemd sets the variable, which may list several directories.
     directory = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
-    return Path(directory, "superseded.json") if directory else None
+    return Path(directory, _CACHE_FILES[kind]) if directory else None
 
 
-def _remember(verdict: _Verdict) -> None:
-    if file := _verdict_file():
+def _remember(reason: _Verdict | _Original) -> None:
+    if file := _cache_file(type(reason)):
         with suppress(OSError):
-            replace_cache_file(file, msgspec.json.encode(verdict))
+            replace_cache_file(file, msgspec.json.encode(reason))
 
 
-def _remembered(own: Confirmation) -> _Verdict | None:
-    """Return the verdict in the cache file if it is about this confirmation, or else None."""
-    file = _verdict_file()
+def _remembered(kind: type[_Reason], own: Confirmation) -> _Reason | None:
+    """Return the reason in the cache file if it is about this confirmation, or else None."""
+    file = _cache_file(kind)
     if file is None:
         return None
 
-    verdict = _read(file, _Verdict)
-    if verdict is None or verdict.confirmation != own:
+    reason = _read(file, kind)
+    if reason is None or reason.confirmation != own:
         return None
-    return verdict
+    return reason

@@ -145,7 +145,7 @@ def _read_program(file: Path, name: str, namespace: str | None) -> "FileProgram"
 
 
 def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
-    """Wait until the registry lets a deployed program start. Return False to end this command."""
+    """Wait until a deployed program may start. Return False to end this command."""
     # A deploy that is still trying out this version has not written the file yet.
     is_on_trial = not os.access(confirmation, os.R_OK)
     if is_on_trial:
@@ -179,20 +179,22 @@ def _run_from_file(
         connection: The values of ``--server`` and ``--namespace``.
         confirmation: The value of ``--confirmation``.
     """
-    with _recording_errors(written, {**flags, **connection}):
+    with _recording_errors(written, {**flags, **connection}, confirmation):
         program = _on_this_machine(written, flags)
     if command:
         program = replace(program, command=command)
 
     options = {**program.options, **connection}
-    with _recording_errors(written, options):
+    with _recording_errors(written, options, confirmation):
         stop_signal = _stop_signal_of(options)
         invocation = Invocation(service, command, options, stop_signal, program, confirmation)
         return run_program(invocation)
 
 
 @contextmanager
-def _recording_errors(program: "FileProgram", options: Mapping[str, Any]) -> Generator[None]:
+def _recording_errors(
+    program: "FileProgram", options: Mapping[str, Any], confirmation: Path | None
+) -> Generator[None]:
     """If the block raises, record a failed run of a worker or a job in the registry."""
     try:
         yield
@@ -200,7 +202,7 @@ def _recording_errors(program: "FileProgram", options: Mapping[str, Any]) -> Gen
         if program.kind != "service":
             from waypost._supervisor.records import Recorder
 
-            Recorder(program.name, program.kind, options).record_error()
+            Recorder(program.name, program.kind, options, confirmation=confirmation).record_error()
         raise
 
 

@@ -48,8 +48,9 @@ if TYPE_CHECKING:
     from concurrent.futures import Future
 
     from waypost._application.local_programs import LocalProgram
-    from waypost._supervisor.child import Guard, Program, Start
+    from waypost._supervisor.child import Program, Start
     from waypost._supervisor.program_server import ProgramServer
+    from waypost._supervisor.standing import StandingGuard
 
     _Outcome = Program | OSError | int
     """The ended program, the error that kept it from starting, or an exit code to use instead."""
@@ -136,7 +137,7 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
     attach = _fork(invocation, launch, launch.upstream_sockets)
 
     from waypost._cli.client_log import log_events
-    from waypost._supervisor.child import follow_unregistered
+    from waypost._supervisor.child import follow_unregistered, unguarded
 
     log_events()
     file_entry = invocation.file_entry
@@ -150,8 +151,11 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
     # The recorder needs to know when the job's next run is due. Only a deployed job has a timer.
     has_timer = file_entry.times and invocation.is_deployed
     due_in_s = seconds_until_next_run(file_entry.times) if has_timer else None
-    recorder = Recorder(file_entry.name, file_entry.kind, invocation.options, due_in_s)
-    return recorder.follow(attach, invocation.stop_signal, guard)
+    recorder = Recorder(
+        file_entry.name, file_entry.kind, invocation.options, due_in_s, invocation.confirmation
+    )
+    watch = unguarded if guard is None else guard.watch_under_systemd
+    return recorder.follow(attach, invocation.stop_signal, watch)
 
 
 def _start_registered(
@@ -181,10 +185,16 @@ def _start_registered(
     attach = _fork(invocation, launch._replace(env=env), own_sockets)
 
     from waypost._cli.run.provider import RunCommand
+    from waypost._lifecycle.claim import Claim
+    from waypost._supervisor.child import unguarded
 
     server = _server_of(invocation, settings, listener, address)
     guard = _guard_of(invocation)
-    return RunCommand(server, ready_socket, invocation.stop_signal).run(attach, guard)
+    if guard is not None:
+        server.claim = Claim(guard.note_original)
+
+    watch = unguarded if guard is None else guard.watch_under_systemd
+    return RunCommand(server, ready_socket, invocation.stop_signal).run(attach, watch)
 
 
 def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.socket]) -> "Start":
@@ -250,23 +260,24 @@ def _server_of(
     return server
 
 
-def _guard_of(invocation: Invocation) -> "Guard":
+def _guard_of(invocation: Invocation) -> "StandingGuard | None":
     """Return the guard, which the follower starts once the program is running.
 
     The guard of a deployed service or worker polls the registry, and stops the program if a later
-    deploy forbids it to run. The guard of a job or of a program started by hand does nothing.
+    deploy forbids it to run. A job or a program that was started by hand has no guard.
     """
     file_entry = invocation.file_entry
     if file_entry is None or not invocation.is_deployed or file_entry.kind == "job":
-        from waypost._supervisor.child import unguarded
+        return None
 
-        return unguarded
-
+    from waypost._supervisor.mounts import lost_paths
     from waypost._supervisor.standing import StandingGuard
 
     assert invocation.confirmation is not None
-    guard = StandingGuard(invocation.confirmation, invocation.options["server"], file_entry.stop_s)
-    return guard.watch_under_systemd
+    paths = *file_entry.table.volumes, *file_entry.table.temporary
+    find_lost = partial(lost_paths, file_entry.file.absolute().parent, paths)
+    server = invocation.options["server"]
+    return StandingGuard(invocation.confirmation, server, file_entry.stop_s, find_lost)
 
 
 # Waiting for the child's end

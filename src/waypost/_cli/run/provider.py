@@ -168,7 +168,7 @@ class RunCommand(_Command):
         Args:
             start: Attaches to the program, and returns its handle. If the main process later exits
                 successfully but leaves children, the handle calls ``_has_daemonized``.
-            guard: Stops the program if a later deploy supersedes it. The stop signals pass through
+            guard: Stops a deployed program that must no longer run. The stop signals pass through
                 the guard, so that such a stop and a signal together count as one request.
         """
         try:

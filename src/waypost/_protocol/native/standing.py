@@ -12,6 +12,8 @@ from waypost.errors import repr_without
 
 STANDING_INTERVAL_S: Final = 5.0
 """How often a program asks each node. A node pings an idle client about as often."""
+LOST_INTERVAL_S: Final = 1.0
+"""How often a program asks while it has lost a path, so that a node soon notices the repair."""
 REASONS: Final[dict[Supersession, str]] = {
     "replaced": "a later deploy has accepted another version",
     "moved": "a later deploy, which did not include this machine, has replaced or moved it",
@@ -28,6 +30,8 @@ class StandingRequest(msgspec.Struct, frozen=True):
     """Whether the node should first try to catch up with the cluster."""
     token: str = ""
     """The token whose identity the connection counts toward. An invalid token is ignored."""
+    lost_paths: tuple[str, ...] = ()
+    """The volumes and temporary paths that are no longer mounted. They need the program's token."""
 
     __repr__ = repr_without("token")
 

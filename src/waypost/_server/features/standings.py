@@ -1,4 +1,4 @@
-"""Tell deployed programs whether they must stop, and report the stopped ones as problems.
+"""Tell deployed programs whether they must stop, and report their problems.
 
 Each deploy writes a *record* of its application into the registry. It also leaves a *confirmation*
 on each machine, which names the application, the program, the machine, the version and the deploy.
@@ -9,24 +9,42 @@ Anyone may ask, because the token of a superseded program has usually ended. So 
 create false problems, the node reports a program only if the record also lists it as *retired*:
 that version may still be installed on that machine, but must not run. Only an admin can write a
 record.
+
+A request also names the volumes and temporary paths that the program has lost. Those are reported
+only for a placed program, and only if the request has its token.
 """
 
 import asyncio
+import shlex
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from waypost._protocol.native.applications import Confirmation, Supersession, supersession_of
+from waypost._os.terminal import visible
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    Confirmation,
+    Supersession,
+    identity_of,
+    supersession_of,
+)
 from waypost._protocol.native.standing import REASONS, Standing, StandingRequest, way_back
 from waypost._protocol.problems import NodeProblem
+from waypost._server.registry.auth.principals import principal_of
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import listed
-from waypost.errors import WaypostError
+from waypost.errors import Unauthenticated, WaypostError
 
 BARRIER_S: Final = 0.5
 """How long a request waits for a quorum. A healthy cluster needs one round trip."""
 REPORTED_NS: Final = 60_000_000_000
 """How long a stopped program is reported after its last request, which covers its shutdown."""
+LOST_NS: Final = 4_000_000_000
+"""How long a lost path is reported after the last request that names it. A few may be late."""
+_LOST_PATHS_MAX: Final = 16
+"""The number of lost paths that are kept for a program on one machine. A message shows fewer."""
+_PATH_CHARS_MAX: Final = 200
+"""The longest path that a program's table allows."""
 
 
 class _Key(NamedTuple):
@@ -52,7 +70,10 @@ class Standings:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._stops: dict[_Key, _Stop] = {}
-        node.problems.add(self._problems, is_private=True)
+        self._lost: dict[_Key, dict[str, int]] = {}
+        """The time at which any replica of a program has last named each lost path."""
+        node.problems.add(self._stopped_programs, is_private=True)
+        node.problems.add(self._lost_mounts, is_private=True)
 
     async def respond(self, request: StandingRequest) -> Standing:
         """Return a program's standing, and remember the program if it is to be reported."""
@@ -65,10 +86,44 @@ class Standings:
             return Standing(supersession=None, is_fresh=is_fresh)
 
         supersession = supersession_of(stored.record, confirmation)
+        key = _Key(application, confirmation.machine, confirmation.program)
         if supersession is not None and self._is_retired(confirmation):
-            key = _Key(application, confirmation.machine, confirmation.program)
             self._stops[key] = _Stop(confirmation, supersession, self._node.clock())
+        if request.lost_paths and self._is_from_placed_program(request, stored.record):
+            self._note_lost(key, request.lost_paths)
         return Standing(supersession, is_fresh)
+
+    def has_lost_paths(self, application: str, machine: str, program: str) -> bool:
+        """Return True if a replica of a program on a machine lacks a volume or a temporary path."""
+        return bool(self._lost_paths_of(_Key(application, machine, program)))
+
+    def _lost_paths_of(self, key: _Key) -> dict[str, int]:
+        since_ns = self._node.clock() - LOST_NS
+        return {path: at_ns for path, at_ns in self._lost.get(key, {}).items() if at_ns >= since_ns}
+
+    def _note_lost(self, key: _Key, paths: tuple[str, ...]) -> None:
+        lost = self._lost_paths_of(key)
+        for path in paths[:_LOST_PATHS_MAX]:
+            lost[visible(path[:_PATH_CHARS_MAX])] = self._node.clock()
+        self._lost[key] = dict(sorted(lost.items())[:_LOST_PATHS_MAX])
+
+    def _is_from_placed_program(self, request: StandingRequest, record: ApplicationRecord) -> bool:
+        """Return True if the record places the confirmed version, and the token is its own."""
+        own = request.confirmation
+        program = record.programs.get(own.program)
+        if program is None:
+            return False
+        placement = program.machines.get(own.machine)
+        if placement is None or placement.version != own.version:
+            return False
+
+        if self._node.catalog.mode == "open":  # Anybody may act as any program there.
+            return True
+        try:
+            principal = principal_of(self._node, request.token) if request.token else None
+        except Unauthenticated:
+            return False
+        return principal is not None and principal.identity.name == identity_of(program.service)
 
     async def _catch_up(self) -> bool:
         """Return True once the catalog has every acknowledged write, or False without a quorum."""
@@ -99,7 +154,7 @@ class Standings:
             if stop.at_ns < since_ns or not self._is_retired(stop.confirmation):
                 del self._stops[key]
 
-    def _problems(self) -> Iterator[NodeProblem]:
+    def _stopped_programs(self) -> Iterator[NodeProblem]:
         self._forget_ended()
         if self._node.is_cut_off:
             return
@@ -116,3 +171,25 @@ class Standings:
             )
             subject = f"{application} on {machine}"
             yield NodeProblem("ProgramStopped", "warning", message, subject, scope="clients")
+
+    def _lost_mounts(self) -> Iterator[NodeProblem]:
+        by_application: dict[str, list[str]] = {}
+        for key in sorted(self._lost):
+            if paths := list(self._lost_paths_of(key)):
+                text = f"{key.program} on {key.machine} has lost {listed(paths)}"
+                by_application.setdefault(key.application, []).append(text)
+            else:
+                del self._lost[key]
+
+        if self._node.is_cut_off:
+            return
+
+        for application, losses in by_application.items():
+            message = (
+                f"In the application {application}, {listed(losses)}. Writes there fail, because a "
+                "folder was replaced while the program ran. Deploy again to repair it."
+            )
+            command = f"waypost ps {shlex.quote(application)}"
+            yield NodeProblem(
+                "MountLost", "error", message, application, command=command, scope="clients"
+            )
