@@ -98,8 +98,8 @@ class _Printer:
     "--leave-data",
     multiple=True,
     metavar="NAME",
-    help="Let a program with data or a volume move to other machines, end, or start although its "
-    "data is gone. No data is copied or deleted. Can be repeated.",
+    help="Let a program with data or a volume move to other machines, end, drop a volume, or start "
+    "although its data is gone. No data is copied or deleted. Can be repeated.",
 )
 @click.option(
     "--without",
@@ -113,6 +113,12 @@ class _Printer:
     help="Skip two checks. A service is removed even if another application calls it. A folder "
     "that was deployed before runs even if its files have changed, but the folder's jobs do not "
     "run again.",
+)
+@click.option(
+    "--same-application",
+    is_flag=True,
+    help="Confirm that FOLDER is a release of the deployed application with its source, although "
+    "it is not beside the earlier releases.",
 )
 @click.option(
     "--timeout",
@@ -135,6 +141,7 @@ def deploy(
     leave_data: tuple[str, ...],
     without: tuple[str, ...],
     anyway: bool,
+    same_application: bool,
     timeout: float,
     is_machine: bool,
 ) -> int:
@@ -176,6 +183,7 @@ def deploy(
             skips_canaries=now,
             restarted=restart,
             is_removal=remove,
+            is_same_application=same_application,
         )
 
         run = Deploy(machines, path, _Printer(), options)

@@ -7,6 +7,7 @@ log. An epoch is a period in which the cluster has the same members and the same
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,6 +23,7 @@ from waypost._os.terminal import sentence, warn
 from waypost.errors import CorruptData, WaypostError
 
 if TYPE_CHECKING:
+    from waypost._protocol.native.applications import ApplicationRecord
     from waypost._protocol.native.wire import Consistency
     from waypost._server.cluster.inspection import (
         Contents,
@@ -166,13 +168,18 @@ def restore(
 
     The result is a new single-node cluster that continues from the snapshot's revision. It has a
     new identity, so nodes of the original cluster cannot connect to it. Start it with 'waypost
-    serve', then add more nodes.
+    serve', then add more nodes. If this machine took part in deploys after the snapshot, the
+    records of those applications are brought up to date.
     """
+    from waypost._deploy.planning.record import restored_records
     from waypost._server.cluster.restore import restore as restore_into
     from waypost._server.pki.cluster_secret import read_cluster_secret
 
     secret = read_cluster_secret(secret_file).text if secret_file else ""
-    restored = restore_into(file, data_dir, name=name, secret=secret, revoke_all=revoke_all)
+    newer_records = partial(restored_records, _copies_of_records())
+    restored = restore_into(
+        file, data_dir, name=name, secret=secret, revoke_all=revoke_all, newer_records=newer_records
+    )
 
     # The saved fingerprint is empty if the original cluster had no secret.
     had_other_secret = restored.saved_fingerprint not in ("", restored.fingerprint)
@@ -200,6 +207,11 @@ def restore(
         "Instances are unconfirmed until their providers return. Splits are as in the snapshot, "
         "and its running rollouts will be paused, so review them with 'waypost list rollouts'.",
     )
+    if restored.updated_applications:
+        echo(
+            "This machine knows later deploys than the snapshot, and has added them for "
+            f"{', '.join(restored.updated_applications)}. Deploy their current folders again."
+        )
     if restored.fingerprint:
         echo(f"Clients can connect if their connection string ends in #{restored.fingerprint}.")
     if restored.identities:
@@ -208,6 +220,20 @@ def restore(
             f"the snapshot: {', '.join(restored.identities)}."
         )
     return exits.OK
+
+
+def _copies_of_records() -> "list[ApplicationRecord]":
+    """Return the records that deploys have left on this machine. A restore works without them."""
+    from waypost._deploy.state import stored_copies
+
+    try:
+        return stored_copies(Path("/"))
+    except (OSError, ValueError) as error:
+        warn(
+            f"Cannot read what this machine knows of later deploys ({error}). Restore as root, or "
+            "deploy each application again before a lost machine returns."
+        )
+        return []
 
 
 def _is_damaged(directory: "DirectoryContents") -> bool:

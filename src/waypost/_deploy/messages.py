@@ -27,6 +27,8 @@ from waypost._deploy.manifests import Comparison
 from waypost._protocol.native.applications import (
     MACHINE_REPLICAS_MAX,
     ApplicationRecord,
+    Confirmation,
+    Id,
     environment_of,
 )
 from waypost.errors import Invalid
@@ -66,6 +68,8 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     """The build of Waypost with which the units start, or "" if they have format 1."""
     job_key: str = ""
     """What a one-time job has run for, such as "version 3" or a folder. It runs once per key."""
+    machine: _Text = ""
+    """The machine's name in the ids of the replicas, which a rename does not change."""
 
     @property
     def runs_once(self) -> bool:
@@ -177,8 +181,8 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
 
     accepted: dict[str, AcceptedVersion]
     """The version that this machine has accepted, by program."""
-    confirming_deploys: dict[str, int] = msgspec.field(name="confirmed")
-    """The number of the deploy that last confirmed each accepted program."""
+    confirmations: dict[str, Confirmation]
+    """The confirmation of each accepted program that has one."""
     damaged: tuple[str, ...]
     """The accepted programs whose release folders have changed since their acceptance."""
     unrecorded_runs: dict[str, dict[str, _Text]]
@@ -187,6 +191,9 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
+    machine_id: Id = ""
+    unused_volumes: tuple[str, ...] = ()
+    """The folder names of the volumes that hold files, and that the release does not use here."""
     inheritance: Inheritance = Inheritance()
     is_folder_old: bool = False
     """Whether the release folder may be older than the last deploy of format 1."""
@@ -209,6 +216,10 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
 
     deploy: int
     """The deploy's number."""
+    record_id: str = ""
+    """The ``id`` of the application's record."""
+    is_copy: bool = False
+    """Whether the units and the tokens here are those of another machine, and must go."""
     revision: int
     """The revision of the release folder."""
     staying: tuple[str, ...] = msgspec.field(name="confirmed")

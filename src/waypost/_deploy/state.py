@@ -122,6 +122,18 @@ class MachineState:
                 file.unlink()
 
 
+def stored_copies(root: Path) -> list[ApplicationRecord]:
+    """Return this machine's copies of the records of all applications.
+
+    Raises:
+        OSError: They cannot be read, as without root.
+    """
+    directory = root / "var/lib" / STATE_NAME
+    folders = sorted(directory.iterdir()) if directory.exists() else []
+    copies = [MachineState(root, folder.name).record_copy() for folder in folders]
+    return [copy for copy in copies if copy is not None]
+
+
 def stored_owners(root: Path) -> list[Mark]:
     """Return the programs that ``store_owner`` has stored, of all applications."""
     files = sorted(root.glob(f"var/lib/{STATE_NAME}/*/*.owner"))

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from waypost._deploy import systemd_host
 
 _PROPERTIES: Final = (
-    "LoadState,ActiveState,Job,Result,NRestarts,"
+    "LoadState,ActiveState,MainPID,Job,Result,NRestarts,InvocationID,"
     "ExecMainCode,ExecMainStatus,ExecMainStartTimestampMonotonic"
 )
 # The values of ExecMainCode are those of si_code in waitid(2).
@@ -62,6 +62,11 @@ class UnitState(NamedTuple):
         return self.properties.get("Result") == "timeout"
 
     @property
+    def main_pid(self) -> int:
+        """The id of a service's main process, or 0 if it has none."""
+        return int(self.properties.get("MainPID", 0))
+
+    @property
     def restarts(self) -> int:
         """How often systemd has restarted a service by itself."""
         return int(self.properties.get("NRestarts", 0))
@@ -80,16 +85,17 @@ class UnitState(NamedTuple):
 
     @property
     def ending(self) -> str:
-        """How the main process has ended, in words that follow "It"."""
+        """How the main process has ended, in words that follow "It". This reads the journal."""
         code = self.properties.get("ExecMainCode")  # A timer has no process.
         status = self.properties.get("ExecMainStatus")
+        invocation = self.properties.get("InvocationID", "")
 
         if self.properties["Result"] == "oom-kill":
             return "ran out of memory"
         if code == _EXITED:
-            return f"exited with code {status}"
+            return systemd_host.with_memory_kill(f"exited with code {status}", invocation)
         if code in _KILLED:
-            return f"was killed by signal {status}"
+            return systemd_host.with_memory_kill(f"was killed by signal {status}", invocation)
         return "has ended"
 
 

@@ -27,6 +27,8 @@ from waypost._deploy.on_machine.machine import Machine
 from waypost._deploy.planning.context import Clock
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
+from waypost._protocol.versioned import require_version
+from waypost._protocol.versions import NEWEST
 from waypost.errors import Rejected, Unauthenticated, Unavailable
 
 CANARY_STEP_S = 6.0
@@ -57,6 +59,8 @@ class Registry:
         self.requests = dict[str, list[Any]]()
         self.failing = set[str]()
         self.nodes = 1
+        self.version = NEWEST
+        self.is_full = False
         self.key = "key"
         self.address = "a1"
         self.healthy_s = 0.0
@@ -95,7 +99,9 @@ class Registry:
     async def read_record(self) -> ApplicationState:
         self._receive("read record", None)
         alive = {name: host.alive for name, host in self._fleet.hosts.items() if host.alive}
-        return ApplicationState(record=self.record, alive=alive)
+        return ApplicationState(
+            record=self.record, alive=alive, cluster_version=self.version, is_full=self.is_full
+        )
 
     async def write_record(
         self, record: ApplicationRecord, after: int, departures: Sequence[Departure]
@@ -104,6 +110,7 @@ class Registry:
         if self.record and after < self.record.deploy != record.deploy:
             raise Rejected("Another deploy has begun.")
 
+        require_version(record, self.version)
         self.record = record
         for departure in departures:
             self.tokens.pop((departure.program, departure.machine), None)
@@ -305,6 +312,7 @@ class Fleet:
         now: bool = False,
         restart: str = "",
         remove: bool = False,
+        same_application: bool = False,
         timeout_s: float = 3,
     ) -> bool:
         """Run the command. Afterward, each machine that has power sees the end of its input."""
@@ -326,6 +334,7 @@ class Fleet:
                     skips_canaries=now,
                     restarted=restart.split(),
                     is_removal=remove,
+                    is_same_application=same_application,
                 ),
                 clock=Clock(lambda: self.now_s, self.sleep),
             )

@@ -58,6 +58,7 @@ class Host:
         self.lock_file = self.root / "run/waypost-deploy/shop.lock"
         self.units.mkdir(parents=True)
         (self.root / "var/lib").mkdir(parents=True)
+        self.set_id(name)
 
         self.is_on = True
         self.is_reachable = True
@@ -132,6 +133,21 @@ class Host:
     def owner_of(self, path: Path) -> str:
         return self._owners.get(path.stat().st_ino, "root") if path.exists() else ""
 
+    def set_id(self, text: str) -> None:
+        (self.root / "etc/machine-id").write_text(f"{text}\n")
+
+    def become_copy_of(self, other: "Host") -> None:
+        """Take another machine's disk, but keep the own name and id. Boot it afterward."""
+        own_id = (self.root / "etc/machine-id").read_text()
+        self.cut_power()
+        shutil.rmtree(self.root)
+        shutil.copytree(other.root, self.root, symlinks=True)
+        (self.root / "etc/machine-id").write_text(own_id)
+        self.users = dict(other.users)
+
+        for file in *self.units.glob("shop*"), *self.root.glob("var/lib/waypost-deploy/*/*.unit"):
+            file.write_text(file.read_text().replace(str(other.root), str(self.root)))
+
     def disconnect(self) -> None:
         self.is_reachable = False
 
@@ -154,6 +170,7 @@ class Host:
         shutil.rmtree(self.root)
         self.units.mkdir(parents=True)
         (self.root / "var/lib").mkdir(parents=True)
+        self.set_id(f"{self.name} after {self.fleet.now_s} s")
         self.users.clear()
         self.boot()
 

@@ -148,8 +148,9 @@ def test_token_ends_only_after_its_program_has_left(
     assert fleet.registry.tokens.keys() == holders
 
 
-def test_renamed_machine_keeps_the_token_of_its_identity(fleet: Fleet) -> None:
+def test_replacement_under_another_name_keeps_the_token_of_its_identity(fleet: Fleet) -> None:
     fleet.install("r1", timer("report", "m2"))
+    fleet.m2.erase()
     fleet.m2.host_name = "m9"
 
     fleet.install("r2", timer("report", "m9"))

@@ -189,7 +189,9 @@ def test_each_acceptance_is_recorded_at_once(fleet: Fleet) -> None:
 
     assert not fleet.deploy("r1")
 
-    assert record_of(fleet).programs.keys() == {"api"}
+    programs = record_of(fleet).programs
+    assert (programs["api"].machines.keys(), programs["mail"].machines) == ({"m1"}, {})
+    assert programs["mail"].retired.keys() == {"m1"}  # Its trial was recorded before its start.
 
 
 def test_deploy_that_another_has_overtaken_changes_nothing(

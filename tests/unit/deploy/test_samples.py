@@ -99,7 +99,8 @@ def test_confirmations_stop_only_the_machine_that_was_left_out(frozen: Fleet) ->
     version = installation_on(frozen.m2).accepted.versions()["report"].version
     left_out = MachineState(frozen.m2.root, "shop").confirmation("report", version)
 
-    confirmed = installation_on(frozen.m1).accepted.confirming_deploys()
+    confirmations = installation_on(frozen.m1).accepted.confirmations()
+    confirmed = {name: confirmation.deploy for name, confirmation in confirmations.items()}
     assert confirmed == dict.fromkeys(("api", "db", "mail", "report"), record.deploy)
     assert left_out is not None
     assert supersession_of(record, left_out) == "left out"

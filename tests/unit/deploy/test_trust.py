@@ -10,7 +10,7 @@ from tests.unit.deploy.tables import database, job, service
 from waypost._deploy.manifests import Comparison
 from waypost._deploy.messages import TEXT_CHARS_MAX, AcceptedVersion, Beginning, Survey
 from waypost._deploy.on_machine.machine import Machine
-from waypost._protocol.native.applications import ApplicationRecord
+from waypost._protocol.native.applications import ApplicationRecord, Confirmation
 from waypost.errors import Invalid, Rejected
 
 HIGH_NUMBER = 1 << 60
@@ -106,7 +106,10 @@ def test_false_copy_is_ignored(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) ->
 def test_false_confirmation_stops_no_program(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet.install("r1", service("api"))
     claim = replace(CLAIM, kind="service", job_key="")
-    _lie(fleet, monkeypatch, accepted={"api": claim}, confirming_deploys={"api": HIGH_NUMBER})
+    own = Confirmation(
+        source="shop", program="api", machine="m2", version="", deploy=HIGH_NUMBER, record_id="bad"
+    )
+    _lie(fleet, monkeypatch, accepted={"api": claim}, confirmations={"api": own})
 
     assert fleet.deploy("r1")
 

@@ -314,3 +314,20 @@ def test_secrets_are_not_copied_into_a_writable_path(fleet: Fleet, key: str) -> 
 
     with pytest.raises(Invalid, match=r"\.env\.staging is a link into shared"):
         fleet.deploy("r1")
+
+
+@pytest.mark.parametrize("volumes", [[], ["storage/uploads"]])
+def test_dropping_a_volume_with_files_needs_consent(fleet: Fleet, volumes: list[str]) -> None:
+    fleet.install("r1", service("web", volumes=["storage"]))
+    uploads = fleet.m1.root / "var/lib/waypost-volumes/shop/storage/uploads"
+    uploads.mkdir()
+    (uploads / ".keep").touch()
+    fleet.release("r2", service("web", volumes=volumes))
+    assert fleet.deploy("r2", is_dry=True)
+
+    (uploads / "photo").touch()
+    with pytest.raises(Invalid, match=r"would lose the files of its volume storage.*-data web"):
+        fleet.deploy("r2")
+
+    assert fleet.deploy("r2", leaves="web")
+    assert fleet.deploy("r2")

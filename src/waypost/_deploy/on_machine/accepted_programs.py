@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
-from waypost._deploy.on_machine import migration
+from waypost._deploy.on_machine import migration, mounts
 from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder
@@ -28,7 +28,6 @@ from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.unit_stopper import tell
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import states_of, systemctl
-from waypost._os.machine_id import machine_id
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation
 
@@ -57,15 +56,21 @@ class AcceptedPrograms:
 
     def versions(self) -> dict[str, AcceptedVersion]:
         """Return the accepted version of each program."""
-        return self._files.accepted()
+        versions = self._files.accepted()
+        for name, accepted in versions.items():
+            if not accepted.machine:  # Format 2 had the name only in the confirmation.
+                confirmation = self._state.confirmation(name, accepted.version)
+                machine = confirmation.machine if confirmation else ""
+                versions[name] = replace(accepted, machine=machine)
+        return versions
 
-    def confirming_deploys(self) -> dict[str, int]:
-        """Return the number of the deploy in each accepted version's confirmation, by program."""
-        numbers = dict[str, int]()
-        for name, accepted in self.versions().items():
+    def confirmations(self) -> dict[str, Confirmation]:
+        """Return the confirmation of each accepted version that has one, by program."""
+        confirmations = dict[str, Confirmation]()
+        for name, accepted in self._files.accepted().items():
             if confirmation := self._state.confirmation(name, accepted.version):
-                numbers[name] = confirmation.deploy
-        return numbers
+                confirmations[name] = confirmation
+        return confirmations
 
     def folders(self) -> list[str]:
         """Return the release folders that a boot needs."""
@@ -131,25 +136,36 @@ class AcceptedPrograms:
                 spec = self._settings.unit_spec(name, accepted, unit, number, own_ports)
                 self._state.store_owner(spec.mark)
                 self._settings.write_permanent_unit(unit, spec)
-        self.write_target(name, replace(accepted, build=exact_version()))
 
-    def confirm(self, name: str, accepted: AcceptedVersion, deploy: int) -> None:
-        """Write a version's confirmation with a deploy's number, and create its data folder."""
-        if accepted.has_data:
-            # A later deploy expects the folder to exist, even for a job that has never run.
-            folder = units.data_folder(self._files.account(name)).relative_to("/")
-            (self._root / folder).mkdir(0o700, exist_ok=True)
+        machine = accepted.machine if accepted.kind == "service" else ""
+        rewritten = replace(accepted, build=exact_version(), machine=machine or self._machine)
+        self.write_target(name, rewritten)
 
-        if not accepted.runs_once:
-            confirmation = Confirmation(
-                source=self._source,
-                program=name,
-                machine=self._machine,
-                version=accepted.version,
-                deploy=deploy,
-                machine_id=machine_id(self._root),
-            )
-            self._state.store_confirmation(confirmation)
+    def create_data_folder(self, name: str) -> None:
+        """Create a program's data folder, which a later deploy expects even if it has never run."""
+        folder = units.data_folder(self._files.account(name)).relative_to("/")
+        (self._root / folder).mkdir(0o700, exist_ok=True)
+
+    def repair_mounts(self, names: Collection[str]) -> list[str]:
+        """Give some running programs the mounts that they have lost, and return those restarted."""
+        restarted = list[str]()
+        for name, accepted in self.undamaged_versions(names).items():
+            if accepted.kind == "job":  # Each run mounts everything anew.
+                continue
+
+            paths = set[str]()
+            for unit in self._files.booted_units(name, accepted):
+                repair = mounts.repair(self._root, self._files.directory / unit, accepted)
+                paths.update(repair.paths)
+                if repair.is_restarted:
+                    restarted.append(name)
+
+            if paths:
+                tell(
+                    f"{self._machine}: {name} had lost {', '.join(sorted(paths))}, because that "
+                    f"was replaced in {accepted.folder}. It is mounted again."
+                )
+        return restarted
 
     def start(self, names: Collection[str]) -> None:
         """Start some programs as a boot would, and raise an error if systemd fails to."""

@@ -9,7 +9,7 @@ Each replica of a program is a systemd unit, which is in one of three states:
 
 Each deploy begins by removing the leftovers, so an interrupted deploy needs no other repair.
 
-To *confirm* an accepted version means to store this deploy's number for it. A running program stops
+To *confirm* a version means to store this deploy's number for it. A running program stops
 by itself if the registry shows that a deploy with a higher number has replaced or moved it.
 """
 
@@ -32,7 +32,8 @@ from waypost._deploy.on_machine.unit_stopper import UnitStopper, tell
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import states_of, systemctl
-from waypost._protocol.native.applications import environment_of
+from waypost._os.machine_id import machine_id
+from waypost._protocol.native.applications import Confirmation, environment_of
 
 
 class Installation:
@@ -55,6 +56,7 @@ class Installation:
         self._release = release
         self._source = release.source
         self._machine = machine
+        self.machine_id = machine_id(root)
 
         self.files = UnitFiles(root, release.source)
         self.state = MachineState(root, release.source)
@@ -64,7 +66,7 @@ class Installation:
         settings = ReplicaSettings(release, machine, self.files, self.state, self._volumes)
         self.accepted = AcceptedPrograms(release, machine, root, self.files, self.state, settings)
         self.trials = TrialUnits(
-            release, root, self.files, self.state, settings, self._volumes, self._stopper
+            release, machine, root, self.files, self.state, settings, self._volumes, self._stopper
         )
         self.leftovers = Leftovers(
             self.files, self._stopper, self.state, self._volumes, self.trials.unit_names
@@ -73,6 +75,7 @@ class Installation:
         # ``begin`` sets the remaining attributes.
         self._deploy = 0
         """The number of this deploy."""
+        self._record_id = ""
         self._revision = 0
         """The revision of the release folder, which grows when its files change."""
         self._leaving_with_data = set[str]()
@@ -88,6 +91,9 @@ class Installation:
     def inheritance(self) -> Inheritance:
         """Return what this machine remembers of the deploys that wrote no record."""
         return self.state.inheritance() or migration.read_inheritance(self.files, self.state)
+
+    def unused_volumes(self) -> tuple[str, ...]:
+        return self._volumes.unused()
 
     def local_spec(self, name: str) -> LocalSpec:
         """Return a program's settings, with the state of its user and its folders here."""
@@ -108,9 +114,12 @@ class Installation:
         later deploys. It is "" on a machine without an admin's access to the registry.
         """
         self._deploy = beginning.deploy
+        self._record_id = beginning.record_id
         self._revision = beginning.revision
 
         self.state.create(version_key, self.inheritance())
+        if beginning.is_copy:
+            self._disown()
         self._update_manifests(beginning)
         env_files.make_private(self._release.path, environment_of(self._source))
         self._create_users()
@@ -125,7 +134,33 @@ class Installation:
 
         versions = self.accepted.versions()
         for name in beginning.staying:
-            self.accepted.confirm(name, versions[name], self._deploy)
+            self._confirm_accepted(name, versions[name])
+
+    def _disown(self) -> None:
+        """Turn the units of the machine that this one is a copy of into leftovers."""
+        # A confirmation shows the next deploy that this is a copy, so its target goes last.
+        self.state.delete_tokens()
+        confirmed = self.accepted.confirmations()
+        for name in sorted(self.accepted.versions(), key=confirmed.__contains__):
+            self._delete_target(name)
+
+    def _confirm(self, name: str, version: str) -> None:
+        confirmation = Confirmation(
+            source=self._source,
+            program=name,
+            machine=self._machine,
+            version=version,
+            deploy=self._deploy,
+            machine_id=self.machine_id,
+            record_id=self._record_id,
+        )
+        self.state.store_confirmation(confirmation)
+
+    def _confirm_accepted(self, name: str, accepted: AcceptedVersion) -> None:
+        if accepted.has_data:
+            self.accepted.create_data_folder(name)
+        if not accepted.runs_once:
+            self._confirm(name, accepted.version)
 
     def _update_manifests(self, beginning: Beginning) -> None:
         """Store the hashes of the release's files, and delete those that no deploy can need."""
@@ -153,6 +188,8 @@ class Installation:
 
     def start_trial(self, name: str, version: str, job_key: str) -> None:
         """Start a new version. ``job_key`` is "" unless the program is a job without a schedule."""
+        if not job_key:  # If this process is killed, a later deploy must be able to stop the trial.
+            self._confirm(name, version)
         self.trials.start(name, version, job_key=job_key, revision=self._revision)
 
     def accept(self, name: str) -> AcceptedVersion:
@@ -161,7 +198,7 @@ class Installation:
 
         # The user has just copied the folder here. The next boot needs it, so write it to disk.
         host.run("sync", "--file-system", version.folder)
-        self.accepted.confirm(name, version, self._deploy)
+        self._confirm_accepted(name, version)
 
         self.files.enable(self.files.target(name))
         self.accepted.write_target(name, version)
@@ -178,20 +215,20 @@ class Installation:
     def resume(self, names: Collection[str]) -> None:
         """Confirm and start accepted programs that this deploy or an earlier one has stopped."""
         for name in names:
-            self.accepted.confirm(name, self.accepted.versions()[name], self._deploy)
+            self._confirm_accepted(name, self.accepted.versions()[name])
         self.accepted.start(names)
 
     def remove(self, name: str) -> None:
         """Begin to remove a program, but neither its data nor the user that owns the data."""
+        self._delete_target(name)
+        self.state.token_file(name).unlink(missing_ok=True)
+        self._stopper.begin_stop(self.leftovers.prepare_removal(name))
+
+    def _delete_target(self, name: str) -> None:
         target = self.files.target(name)
         systemctl("stop", [target])  # This does not wait for its units.
-        for file in (
-            self.files.directory / target,
-            self.files.boot_link(target),
-            self.state.token_file(name),
-        ):
+        for file in self.files.directory / target, self.files.boot_link(target):
             file.unlink(missing_ok=True)
-        self._stopper.begin_stop(self.leftovers.prepare_removal(name))
 
     def finish_stop(self, name: str) -> list[str]:
         """Return the versions of a program that are still stopping. If none is, clean up."""

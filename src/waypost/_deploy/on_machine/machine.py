@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from waypost._client import machine_tokens
-from waypost._deploy import systemd_host
+from waypost._deploy import needrestart, systemd_host
 from waypost._deploy.messages import (
     AcceptedVersion,
     Beginning,
@@ -118,11 +118,13 @@ class Machine:
             local={name: installation.local_spec(name) for name in release.programs},
             unused_variables=release.unused_variables,
             accepted=installation.accepted.versions(),
-            confirming_deploys=installation.accepted.confirming_deploys(),
+            confirmations=installation.accepted.confirmations(),
             damaged=installation.accepted.damaged(),
             unrecorded_runs=installation.leftovers.unrecorded_runs(),
             token_holder=access.token_holder,
             namespace=release.namespace,
+            machine_id=installation.machine_id,
+            unused_volumes=installation.unused_volumes(),
             inheritance=inheritance,
             is_folder_old=migration.predates(release.path, inheritance),
         )
@@ -150,6 +152,7 @@ class Machine:
             The cause of each start or restart, such as "was not running", by program.
         """
         self._has_begun = True
+        needrestart.exclude_units(self._root)
         self._installation.begin(beginning, self._version_key)
 
         causes = dict[str, str]()
@@ -158,6 +161,8 @@ class Machine:
             if is_new and self._installation.accepted.restart_for_token(name):
                 causes[name] = "needed a new token"
 
+        for name in self._installation.accepted.repair_mounts(beginning.staying):
+            causes[name] = "had lost files of its folder"
         for name in self._installation.accepted.try_start(beginning.staying):
             causes[name] = "was not running"
         return causes

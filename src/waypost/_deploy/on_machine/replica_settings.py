@@ -103,7 +103,8 @@ class ReplicaSettings:
             port = program.options.get("port") or self._free_port(ports, own_ports)
             ports.append(port)
             variables["PORT"] = str(port)
-            options += "--id", instance_id_of(self._machine, described.version, number)
+            machine = described.machine or self._machine
+            options += "--id", instance_id_of(machine, described.version, number)
 
         if not described.runs_once:
             options += "--confirmation", str(self._state.confirmation_file(name, described.version))

@@ -64,6 +64,7 @@ class TrialUnits:
     def __init__(
         self,
         release: ReleaseFolder,
+        machine: str,
         root: Path,
         files: UnitFiles,
         state: MachineState,
@@ -72,6 +73,7 @@ class TrialUnits:
         stopper: UnitStopper,
     ) -> None:
         self._release = release
+        self._machine = machine
         self._root = root
         self._files = files
         self._state = state
@@ -138,6 +140,7 @@ class TrialUnits:
                 replicas=replicas,
                 prerequisites=spec.prerequisites,
                 build=exact_version(),
+                machine=self._machine,
             )
 
         return AcceptedVersion(
@@ -151,6 +154,7 @@ class TrialUnits:
             revision=revision,
             build=exact_version(),
             job_key=job_key,
+            machine=self._machine,
         )
 
     def _must_stop_first(self, name: str, before: AcceptedVersion | None) -> bool:

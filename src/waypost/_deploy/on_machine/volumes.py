@@ -36,6 +36,8 @@ _SOURCE_CHARS: Final = 18
 """How much of the application's name fits into the 31 characters of a volume's user name."""
 _HASH_DIGITS: Final = 8
 """The digits of a hash in that user name. A collision with another application ends the deploy."""
+_PLACEHOLDERS: Final = frozenset({".keep", ".gitkeep", ".gitignore"})
+"""The files with which a repository keeps an empty folder, and which a new volume inherits."""
 _UNFINISHED: Final = "@unfinished"
 """The name of a folder while it is filled. No path and no unit has this name."""
 
@@ -71,6 +73,12 @@ class Volumes:
         """Return those volumes of a program that have no folder on this machine."""
         paths = self._release.programs[name].table.volumes
         return tuple(path for path in paths if not self._folder_of(path).is_dir())
+
+    def unused(self) -> tuple[str, ...]:
+        """Return the folder names of the volumes with files that no program names here."""
+        named = {self._folder_of(path) for path in self._volumes_on_this_machine()}
+        folders = set(self._folder_of("").glob("*")) - named
+        return tuple(sorted(folder.name for folder in folders if _holds_files(folder)))
 
     def user_of(self, name: str) -> str:
         """Return the user of a program's volumes, or "" if it has none.
@@ -170,7 +178,7 @@ class Volumes:
         user = self.user_of(name) or units.account_of(self._release.source, name)
 
         for path in table.volumes:
-            _create_mount_point(runs_from, path)
+            create_mount_point(runs_from, path)
 
         for path in table.temporary:
             folder = self._temporary_folder_of(unit, path)
@@ -235,6 +243,11 @@ class Volumes:
         return f"{source[:_SOURCE_CHARS]}-vol-{digest[:_HASH_DIGITS]}"
 
 
+def _holds_files(volume: Path) -> bool:
+    # The walk reads only names, and follows no link.
+    return any(set(names) - _PLACEHOLDERS for _, _, names in os.walk(volume))
+
+
 def _check_mount_point(program: FileProgram, key: str, release: Path, path: str) -> None:
     """Raise ``Invalid`` if a path could lead out of the release. systemd follows its links."""
     folder = release
@@ -264,7 +277,7 @@ def _refuse_env_files(program: FileProgram, key: str, release: Path, path: str) 
         )
 
 
-def _create_mount_point(release: Path, path: str) -> None:
+def create_mount_point(release: Path, path: str) -> None:
     """Create the missing folders of a path in a release, without following any link.
 
     This does not count as a change of the release, because its manifest lists only files.
@@ -297,7 +310,7 @@ def _create_copy(release: Path, path: str, folder: Path, user: str) -> None:
     _delete(unfinished)
     unfinished.mkdir()
 
-    _create_mount_point(release, path)
+    create_mount_point(release, path)
     host.run("cp", "-RPT", "--preserve=mode,timestamps", "--", release / path, unfinished)
     # New folders would inherit a setgid bit, which RestrictSUIDSGID forbids a program to copy.
     host.run("chmod", "-R", "u+rwX,ug-s,go-w", "--", unfinished)

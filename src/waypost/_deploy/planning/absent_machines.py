@@ -38,7 +38,7 @@ def check_absent_machines(
     if named := fleet.machines.keys() & without:
         raise Rejected(f"{listed(named)} is in this deploy. Remove it from --ssh or --without.")
 
-    alive = _alive_elsewhere(fleet)
+    alive = _alive_elsewhere(fleet, record)
     programs_by_machine = machines_of(record)
     is_last_deploy_incomplete = record.completed < record.deploy
     if is_last_deploy_incomplete:
@@ -64,7 +64,7 @@ def check_absent_machines(
                 f"Add it to --ssh. To stop its programs instead, add --without {machine}."
             )
         clock.sleep(_POLL_S)
-        alive = _alive_elsewhere(fleet)
+        alive = _alive_elsewhere(fleet, record)
 
     for machine in sorted(absent):
         programs = listed(programs_by_machine[machine])
@@ -75,7 +75,14 @@ def check_absent_machines(
     return set(alive)
 
 
-def _alive_elsewhere(fleet: Fleet) -> dict[str, list[str]]:
+def _alive_elsewhere(fleet: Fleet, record: ApplicationRecord) -> dict[str, list[str]]:
     """Return the programs that the registry sees running on each machine outside the deploy."""
-    alive = fleet.lead.read_record().alive
-    return {name: list(alive[name]) for name in alive if name not in fleet.machines}
+    elsewhere = dict[str, list[str]]()
+    for machine, names in fleet.lead.read_record().alive.items():
+        for name in names:
+            # The registry may not know yet that a machine was renamed.
+            program = record.programs.get(name)
+            current_name = program.current_name(machine) if program else machine
+            if current_name not in fleet.machines:
+                elsewhere.setdefault(current_name, []).append(name)
+    return elsewhere

@@ -43,7 +43,8 @@ class DeployContext(NamedTuple):
         """Return the ids under which a service's wanted replicas on a machine register."""
         count = self.fleet.surveys[machine].local[step.name].replicas
         version = step.versions[machine]
-        return [instance_id_of(machine, version, number) for number in range(1, count + 1)]
+        name = step.old[machine].machine if step.keeps_version(machine) else ""
+        return [instance_id_of(name or machine, version, number) for number in range(1, count + 1)]
 
     def is_starting(self, step: Step, machines: Iterable[str]) -> bool:
         """Return True if the accepted version has only just started on any of the machines."""

@@ -24,7 +24,8 @@ from waypost._deploy.planning.absent_machines import check_absent_machines
 from waypost._deploy.planning.context import Clock, DeployContext
 from waypost._deploy.planning.fleet import Fleet, survey_fleet
 from waypost._deploy.planning.plan import Plan, listed, make_plan
-from waypost._deploy.planning.record import repaired
+from waypost._deploy.planning.recognition import recognize
+from waypost._deploy.planning.record import newest_record
 from waypost._deploy.planning.record_writer import RecordWriter
 from waypost._deploy.planning.release import Releaser
 from waypost._deploy.planning.reporting import (
@@ -64,6 +65,8 @@ class DeployOptions(NamedTuple):
     """``--restart``: The programs whose processes are replaced even if nothing has changed."""
     is_removal: bool = False
     """``--remove``: Remove the whole application."""
+    is_same_application: bool = False
+    """``--same-application``: Allow a folder in another place than the earlier releases."""
 
 
 class Deploy:
@@ -84,7 +87,11 @@ class Deploy:
         fleet = survey_fleet(
             machines, folder, holder, options.environment, is_removal=options.is_removal
         )
-        record, stored_number = _read_newest_record(fleet)
+        state = fleet.lead.read_record()
+        safeguards.check_room(state)
+        stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
+        record = newest_record(fleet, stored, state.cluster_version)
+        fleet, record, notes = recognize(fleet, record, state.cluster_version)
         record = adoption.adopted(record, fleet, options.without)
         plan = _make_checked_plan(fleet, record, options)
         self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
@@ -92,13 +99,17 @@ class Deploy:
 
         self._fleet = fleet
         self._plan = plan
-        self._writer = RecordWriter(fleet, plan, stored_number, stopping, clock.now)
+        self._writer = RecordWriter(fleet, plan, state, stopping, clock.now)
         context = self._make_context(options, clock)
         self._releaser = Releaser(context)  # It performs one step.
         self._schedule = Schedule(plan, self._releaser.pause)  # It runs the steps in their order.
         self._withdrawal = Withdrawal(context, self._releaser, self._schedule)
 
-        self._announce(options.environment, is_record_outdated=record.deploy > stored_number)
+        if stored.id not in ("", record.id):
+            notes.append("The registry has another cluster's record, so a machine's replaces it.")
+        elif record.deploy > stored.deploy:
+            notes.append("The registry's record is out of date, so a machine's copy replaces it.")
+        self._announce(options.environment, notes)
 
     def _make_context(self, options: DeployOptions, clock: Clock) -> DeployContext:
         return DeployContext(
@@ -137,7 +148,7 @@ class Deploy:
 
     # Before the first change
 
-    def _announce(self, environment: str, *, is_record_outdated: bool) -> None:
+    def _announce(self, environment: str, notes: Sequence[str]) -> None:
         """Show what is unusual about this deploy."""
         if environment:
             survey = self._fleet.lead_survey
@@ -146,10 +157,8 @@ class Deploy:
         for warning in self._plan.warnings:
             self._reporter.warning(warning)
 
-        if is_record_outdated:
-            self._reporter.note(
-                "The registry's record is out of date, so a machine's copy replaces it."
-            )
+        for note in notes:
+            self._reporter.note(note)
         if self._plan.attempt.is_rollback:
             self._reporter.note(
                 "This is an earlier release, so the callers switch first, without a canary."
@@ -187,6 +196,8 @@ class Deploy:
         for name, machine in self._fleet.machines.items():
             beginning = Beginning(
                 deploy=self._writer.number,
+                record_id=self._writer.record.id,
+                is_copy=name in self._fleet.copies,
                 revision=self._plan.attempt.release.revision,
                 staying=tuple(
                     step.name for step in self._plan.steps if name in step.running_old_version
@@ -300,21 +311,12 @@ class Deploy:
 # Planning and checking
 
 
-def _read_newest_record(fleet: Fleet) -> tuple[ApplicationRecord, int]:
-    """Return the application's record, and the number of the last deploy that the registry knows.
-
-    Each machine with a registry node keeps a copy, which repairs a lost or outdated record.
-    """
-    source = fleet.lead_survey.source
-    stored = fleet.lead.read_record().record or ApplicationRecord(source=source)
-    copies = [fleet.surveys[name].record_copy for name in fleet.trusted]
-    return repaired(stored, filter(None, copies)), stored.deploy
-
-
 def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
     """Return the plan, or raise an error if a safeguard forbids it."""
     if options.is_removal:
         safeguards.check_removal(fleet, record)
+    elif not options.is_same_application:
+        safeguards.check_location(record, fleet.lead_survey.folder)
     if options.restarted:
         safeguards.check_restart(fleet, record, options.restarted)
 

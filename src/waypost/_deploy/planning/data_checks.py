@@ -110,6 +110,8 @@ def _volume_problem(fleet: Fleet, name: str, machine: str, path: str) -> str:
     if survey is not None and name in survey.local:  # The program stays on this machine.
         if path in survey.local[name].missing_volumes:
             return f"{machine}: {name} had its volume {path} in {folder}, which does not exist."
+        if folder.name in survey.unused_volumes:
+            return f"{machine}: {name} would lose the files of its volume {path}, in {folder}."
         return ""
 
     # The program leaves. That is harmless only if it no longer needs the volume, and another

@@ -26,6 +26,8 @@ class Fleet(NamedTuple):
 
     machines: dict[str, Machine]
     surveys: dict[str, Survey]
+    copies: tuple[str, ...] = ()
+    """The machines that have another machine's units. See ``recognition``."""
 
     @property
     def lead(self) -> Machine:
@@ -120,7 +122,25 @@ def survey_fleet(
             )
         _require_same_placement(name, survey, lead)
         surveys[name] = _with_placed_programs(name, survey, lead)
+
+    _require_own_identities(surveys)
     return Fleet(by_name, surveys)
+
+
+def _require_own_identities(surveys: dict[str, Survey]) -> None:
+    """Raise ``Rejected`` if two machines would end each other's token of a program."""
+    first_users = dict[tuple[str, str], str]()
+    for machine, survey in surveys.items():
+        if not survey.token_holder:
+            continue
+
+        for program in survey.local:
+            first = first_users.setdefault((survey.token_holder, program), machine)
+            if first != machine:
+                raise Rejected(
+                    f"{first} and {machine} both use the identity {survey.token_holder}, as after "
+                    "a copy of a disk. Give each machine its own /etc/waypost.token."
+                )
 
 
 def _env_file_of(survey: Survey) -> str:

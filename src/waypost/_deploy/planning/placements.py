@@ -9,7 +9,7 @@ Each function returns a changed copy of the entry.
 
 from msgspec.structs import replace
 
-from waypost._deploy.messages import AcceptedVersion
+from waypost._deploy.messages import AcceptedVersion, Survey
 from waypost._deploy.planning.step import Step
 from waypost._protocol.native.applications import Placement, RecordedProgram
 
@@ -19,9 +19,8 @@ def placed(
     step: Step,
     machine: str,
     accepted: AcceptedVersion,
-    *,
+    survey: Survey,
     deploy: int,
-    token_holder: str,
 ) -> RecordedProgram:
     """Place a version on a machine, and make it the latest one in the program's history.
 
@@ -30,16 +29,19 @@ def placed(
         step: How the current deploy changes the program.
         machine: The machine's host name.
         accepted: The version that the machine runs, which is the old one or the step's new one.
+        survey: The machine's survey.
         deploy: The number of the current deploy.
-        token_holder: The identity with which the machine obtains the program's token.
     """
+    before = program.machines.get(machine) or program.retired.get(machine)
     placement = Placement(
         version=accepted.version,
         folder=accepted.folder,
         replicas=accepted.replicas,
         build=accepted.build,
         deploy=deploy,
-        holder=token_holder,
+        holder=survey.token_holder,
+        machine_id=survey.machine_id,
+        former_names=before.former_names if before else (),
     )
     other_versions = [version for version in program.history if version != accepted.version]
 
@@ -61,6 +63,22 @@ def placed(
         volumes=volumes,
         history=(*other_versions, accepted.version),
     )
+
+
+def on_trial(
+    program: RecordedProgram, step: Step, machine: str, survey: Survey, deploy: int
+) -> RecordedProgram:
+    """List a machine's trial as retired, which it must be unless the deploy lives to accept it."""
+    placement = Placement(
+        version=step.versions[machine],
+        folder=survey.folder,
+        replicas=survey.local[step.name].replicas,
+        build="",
+        deploy=deploy,
+        holder=survey.token_holder,
+        machine_id=survey.machine_id,
+    )
+    return replace(program, retired=program.retired | {machine: placement})
 
 
 def retired(program: RecordedProgram, machine: str) -> RecordedProgram:

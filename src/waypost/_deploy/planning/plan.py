@@ -166,7 +166,7 @@ class _Planner:
         if spec.runs_once:
             return self._with_pending_runs(step)
 
-        is_restarted = name in self._restarted
+        is_restarted = name in self._restarted or _has_lost_its_name(step)
         step = versioning.with_restart_numbers(step, self.record, is_restarted=is_restarted)
         step = self._with_batches(step)
         if is_restarted:
@@ -364,6 +364,15 @@ class _Planner:
         """Return a program's settings on each machine on which the file places it."""
         surveys = self._fleet.surveys.items()
         return {machine: survey.local[name] for machine, survey in surveys if name in survey.local}
+
+
+def _has_lost_its_name(step: Step) -> bool:
+    """Return True if a renamed machine's replicas would share their ids with a new machine's."""
+    return step.kind == "service" and any(
+        accepted.machine != machine and accepted.machine in step.versions
+        for machine, accepted in step.old.items()
+        if step.keeps_version(machine)
+    )
 
 
 def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[str]:

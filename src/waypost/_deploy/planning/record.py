@@ -8,20 +8,26 @@ A *one-time job*, such as a migration, runs once for each *key*, which is its ve
 release folder. ``record.successes[job][key]`` lists the machines on which it has succeeded.
 """
 
-from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+import secrets
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from waypost._deploy.manifests import Comparison
 from waypost._deploy.messages import Survey
+from waypost._deploy.planning.fleet import Fleet
+from waypost._deploy.planning.record_limits import bounded
 from waypost._protocol.native.applications import (
     ApplicationRecord,
-    Confirmation,
     RecordedRelease,
     supersession_of,
 )
+from waypost._protocol.versions import V2
 from waypost.errors import Rejected
+
+_ID_BYTES: Final = 8
+"""Enough that the records of two clusters never have the same id."""
 
 
 class Attempt(NamedTuple):
@@ -35,9 +41,58 @@ class Attempt(NamedTuple):
     """Whether the files differ from those of the folder's previous deploy."""
 
 
+def newest_record(fleet: Fleet, stored: ApplicationRecord, version: int) -> ApplicationRecord:
+    """Return the application's record, from that of the registry and the machines' copies.
+
+    The machines know best which record is theirs, because the registry may have been restored from
+    another cluster's backup. ``version`` is the cluster version.
+    """
+    trusted = [fleet.surveys[name] for name in fleet.trusted]
+    copies = [survey.record_copy for survey in trusted if survey.record_copy]
+    copies.sort(key=_age_of, reverse=True)
+
+    own_ids = [copy.id for copy in copies if copy.id] + _confirmed_ids(trusted)
+    if stored.id and (stored.id in own_ids or not own_ids):
+        record_id = stored.id
+    else:
+        new_id = secrets.token_hex(_ID_BYTES) if version >= V2 else ""
+        record_id = next(iter(own_ids or _confirmed_ids(fleet.surveys.values())), new_id)
+
+    own = [record for record in (stored, *copies) if record.id in ("", record_id)]
+    return replace(repaired(ApplicationRecord(source=stored.source), own), id=record_id)
+
+
+def _confirmed_ids(surveys: Iterable[Survey]) -> list[str]:
+    ids = list[str]()
+    for survey in surveys:
+        ids += [own.record_id for own in survey.confirmations.values() if own.record_id]
+    return ids
+
+
+def restored_records(
+    copies: Sequence[ApplicationRecord], backup: Mapping[str, ApplicationRecord]
+) -> list[ApplicationRecord]:
+    """Return the records of a backup that one machine's copies complete, latest first."""
+    records = list[ApplicationRecord]()
+    for copy in sorted(copies, key=_age_of, reverse=True):
+        saved = backup.get(copy.source) or ApplicationRecord(source=copy.source)
+        if saved.id and copy.id and saved.id != copy.id:
+            continue
+
+        merged = bounded(replace(repaired(saved, [copy]), id=saved.id or copy.id))
+        if merged != saved:
+            records.append(merged)
+    return records
+
+
+def _age_of(record: ApplicationRecord) -> tuple[int, int]:
+    """Return a key by which a later state of a record sorts after an earlier one."""
+    return record.deploy, record.serial
+
+
 def repaired(stored: ApplicationRecord, copies: Iterable[ApplicationRecord]) -> ApplicationRecord:
     """Return the latest of a record and its copies, with all their releases and successes."""
-    oldest_first = sorted((stored, *copies), key=lambda record: (record.deploy, record.serial))
+    oldest_first = sorted((stored, *copies), key=_age_of)
 
     # An older copy can have facts that the latest record lacks. That happens if the registry was
     # restored from a backup, and the next deploy did not reach the machine with that copy.
@@ -86,16 +141,10 @@ def with_success(
 
 def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name: str) -> bool:
     """Return True if a machine has a program installed that a later deploy replaced or moved."""
-    if name not in survey.confirming_deploys:
+    if name not in survey.confirmations:
         return False
 
-    own = Confirmation(
-        source=record.source,
-        program=name,
-        machine=machine,
-        version=survey.accepted[name].version,
-        deploy=survey.confirming_deploys[name],
-    )
+    own = replace(survey.confirmations[name], program=name, machine=machine)  # After a rename too.
     return supersession_of(record, own) is not None
 
 

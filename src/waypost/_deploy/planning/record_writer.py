@@ -32,12 +32,14 @@ from waypost._deploy.planning.step import Step
 from waypost._protocol.native.application_requests import validate_put_application
 from waypost._protocol.native.applications import (
     WRITE_INTERVAL_S,
+    ApplicationState,
     Departure,
     Placement,
     RecordedProgram,
     identity_of,
 )
 from waypost._protocol.native.commands import PutApplication
+from waypost._protocol.versioned import as_of
 from waypost.errors import WaypostError
 
 
@@ -52,6 +54,7 @@ class RecordWriter:
 
        - ``retire_old_machines``, only if it has data, retires it on the machines that it leaves.
          After a failure, ``place_again`` undoes that.
+       - ``announce_trials`` notes the new machines before the program starts there.
        - ``accept`` places the new version on a machine, or ``reject`` records its rejection.
        - ``finish_step`` forgets the placements on the machines that it has left.
 
@@ -68,19 +71,22 @@ class RecordWriter:
         self,
         fleet: Fleet,
         plan: Plan,
-        stored_number: int,
+        state: ApplicationState,
         stopping: set[str],
         now: Callable[[], float],
     ) -> None:
-        """Begin with the plan's record. ``stored_number`` is the registry's latest deploy."""
+        """Begin with the plan's record. ``state`` is what the registry had before the deploy."""
         self._fleet = fleet
         self._plan = plan
-        self._stored_number = stored_number
+        self._stored_number = state.record.deploy if state.record else 0
+        self._cluster_version = state.cluster_version
         self._now = now
 
         # The number must be above those of all earlier deploys. The current time ensures that even
         # if the record and all its copies were lost.
-        self.number = max(plan.record.deploy + 1, fleet.lead_survey.time_ms)
+        self.number = max(
+            plan.record.deploy + 1, self._stored_number + 1, fleet.lead_survey.time_ms
+        )
         self.record = replace(
             plan.record,
             deploy=self.number,
@@ -162,6 +168,23 @@ class RecordWriter:
         self._write()
 
     # One program
+
+    def announce_trials(self, step: Step, machines: Iterable[str]) -> None:
+        """Note the machines that get a program for the first time, before it starts there.
+
+        If the deploy loses such a machine, a later one then ends the token there, and the registry
+        reports the stopped trial.
+        """
+        program = self._ensure_program(step)
+        known = program.machines | program.retired
+        new_machines = [machine for machine in machines if machine not in known]
+
+        for machine in new_machines:
+            survey = self._fleet.surveys[machine]
+            program = placements.on_trial(program, step, machine, survey, self.number)
+        if new_machines:
+            self._set_program(step.name, program)
+            self._write()
 
     def accept(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
         """Record that a machine has accepted a version, or that a job has succeeded there."""
@@ -246,15 +269,11 @@ class RecordWriter:
 
     def _place(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
         """Record that a machine runs a version."""
-        program = placements.placed(
-            self._ensure_program(step),
-            step,
-            machine,
-            accepted,
-            deploy=self.number,
-            token_holder=self._fleet.surveys[machine].token_holder,
+        program = self._ensure_program(step)
+        survey = self._fleet.surveys[machine]
+        self._set_program(
+            step.name, placements.placed(program, step, machine, accepted, survey, self.number)
         )
-        self._set_program(step.name, program)
 
     def _absent_machines(self, name: str) -> list[str]:
         machines = self._program(name).machines
@@ -290,14 +309,17 @@ class RecordWriter:
         if placement.holder and placement.holder in holders:
             return
 
-        self._departures.append(
-            Departure(
+        # Its token and its instances may have a former name, unless another machine now has that.
+        in_use = {*program.machines, *self._fleet.machines}
+        former_names = [former for former in placement.former_names if former not in in_use]
+        for departed in machine, *former_names:
+            departure = Departure(
                 program=identity_of(program.service),
                 service=program.service,
-                machine=machine,
+                machine=departed,
                 holder=placement.holder,
             )
-        )
+            self._departures.append(departure)
 
     def _wanted_machines(self, name: str) -> list[str]:
         """Return the machines on which the application's file places a program."""
@@ -322,7 +344,8 @@ class RecordWriter:
 
     def _write_to_registry(self) -> None:
         self._written_s = self._now()
-        self._fleet.lead.write_record(self.record, self._stored_number, self._departures)
+        record = as_of(self.record, self._cluster_version)
+        self._fleet.lead.write_record(record, self._stored_number, self._departures)
         self._departures = []
 
 

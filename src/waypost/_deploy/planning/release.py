@@ -262,6 +262,9 @@ class Releaser:
 
     def _start(self, step: Step, batch: Sequence[str]) -> dict[str, list[str]]:
         """Start the trial of a version, and return the ids of its instances on each machine."""
+        if not step.runs_once:
+            self._writer.announce_trials(step, batch)
+
         instance_ids = dict[str, list[str]]()
         for machine in batch:
             self._resume_if_superseded(step, machine)

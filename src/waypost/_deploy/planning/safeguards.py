@@ -1,15 +1,56 @@
-"""Refuses a restart or a removal that the user cannot have meant. This module performs no I/O.
+"""Refuses a deploy, a restart or a removal that the user cannot have meant. This performs no I/O.
 
 The checks compare the release folder that the user has named with the application's *record*, which
 is the registry's history of its deploys.
 """
 
+import posixpath
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import PurePosixPath
 
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.plan import Plan, listed
-from waypost._protocol.native.applications import ApplicationRecord
+from waypost._protocol.native.applications import (
+    APPLICATIONS_MAX,
+    ApplicationRecord,
+    ApplicationState,
+)
+from waypost._protocol.versions import V2
 from waypost.errors import Invalid, Rejected, did_you_mean
+
+
+def check_room(state: ApplicationState) -> None:
+    """Raise ``Rejected`` if the registry cannot store the record of a new application."""
+    if not state.is_full:
+        return
+
+    fix = "End one with 'waypost deploy --remove'"
+    if state.cluster_version < V2:
+        fix += ". A removed one makes room only after 'waypost cluster upgrade'"
+    raise Rejected(f"The registry has the records of {APPLICATIONS_MAX} applications. {fix}.")
+
+
+def check_location(record: ApplicationRecord, folder: str) -> None:
+    """Raise ``Rejected`` if a folder is not among the application's releases.
+
+    Its file was then probably copied for another application, whose ``source`` nobody changed.
+    """
+    accepted = [release.folder for release in record.releases if release.is_accepted]
+    current = record.current or next(reversed(record.unfinished), "")
+    if not current or folder in (*accepted, *record.unfinished):
+        return
+
+    # After a rollback to the first release, the next one is its nearest neighbor.
+    position = accepted.index(current) if current in accepted else len(accepted)
+    neighbors = accepted[:position][-1:] or accepted[position + 1 :][:1]
+    home = posixpath.commonpath([posixpath.dirname(known) for known in (current, *neighbors)])
+
+    if not PurePosixPath(folder).is_relative_to(home):
+        raise Rejected(
+            f"{folder} would replace {current} as the application {record.source}, but is not in "
+            f"{home}. If it is another application, change its source. Otherwise, add "
+            "--same-application."
+        )
 
 
 def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str]) -> None:

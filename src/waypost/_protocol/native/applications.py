@@ -43,6 +43,9 @@ VERSION_DIGITS: Final = 6
 """The hexadecimal digits that end a version. They are a hash of the program's definition."""
 _DEPLOYED_VERSION: Final = re.compile(rf".+-[0-9a-f]{{{VERSION_DIGITS}}}")
 
+Id = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,32}$")]
+"""The id of a machine or a record, where it comes from a machine that may be compromised."""
+
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """The version of a program that was deployed to one machine."""
@@ -88,6 +91,14 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     """
     volumes: dict[str, tuple[str, ...]] = {}
     """The paths of the program's volumes, by machine."""
+
+    def current_name(self, machine: str) -> str:
+        """Return the name of a replica's machine, which may have been renamed since its start."""
+        if machine not in self.machines:
+            for name, placement in (self.retired | self.machines).items():
+                if machine in placement.former_names:
+                    return name
+        return machine
 
 
 class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
@@ -160,6 +171,8 @@ class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
     """The record's programs that still renew their leases, on each machine that has any."""
     cluster_version: int = V1
     """The cluster version, which limits the fields of the next record. Waypost 1.0 omits it."""
+    is_full: bool = False
+    """Whether the registry has no record of the application, and no room for one."""
 
 
 class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
@@ -170,9 +183,9 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     version: str
     deploy: int
-    machine_id: str = ""
+    machine_id: Id = ""
     """The id that the machine had then, or "" if it is unknown."""
-    record_id: str = ""
+    record_id: Id = ""
     """The ``id`` of the deploy's record, or "" if that had none."""
 
 

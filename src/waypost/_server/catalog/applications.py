@@ -21,6 +21,7 @@ from waypost._protocol.native.applications import (
 )
 from waypost._protocol.native.commands import Outcome, PutApplication, Refused
 from waypost._protocol.native.declarations import NAMED_KINDS
+from waypost._protocol.versions import V2
 from waypost._server.catalog.holders import without_tokens
 from waypost._server.catalog.identities import access_changed
 from waypost._server.catalog.instances import remove
@@ -61,12 +62,14 @@ def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
     before = None if stored is None else stored.record
 
     if before is None:
-        if len(catalog.applications) >= APPLICATIONS_MAX:
+        if not has_room(catalog):
             return Refused(
                 Rejected.code,
                 f"The registry already has the records of {APPLICATIONS_MAX} applications. Reuse "
                 "the source of an application that you no longer need.",
             )
+        if len(catalog.applications) >= APPLICATIONS_MAX:
+            del catalog.applications[_oldest_removed(catalog)]
     elif before.deploy == record.deploy:
         if before.serial > record.serial:
             return 0  # A later write of the same deploy has overtaken this one.
@@ -89,6 +92,20 @@ def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
 
     is_same_record = before is not None and replace(before, serial=record.serial) == record
     return int(has_ended_tokens or has_removed_instances or not is_same_record)
+
+
+def has_room(catalog: Catalog) -> bool:
+    """Return True if one more record fits, if need be in place of a removed application's."""
+    if len(catalog.applications) < APPLICATIONS_MAX:
+        return True
+    return catalog.version >= V2 and bool(_oldest_removed(catalog))
+
+
+def _oldest_removed(catalog: Catalog) -> str:
+    """Return the source of the removed application whose last deploy is the oldest, or ""."""
+    records = [stored.record for stored in catalog.applications.values()]
+    removed = [(record.deploy, record.source) for record in records if record.is_removed]
+    return min(removed)[1] if removed else ""
 
 
 def _has_other_owner(catalog: Catalog, departure: Departure, source: str) -> bool:
@@ -159,12 +176,12 @@ def replicas_of(catalog: Catalog, program: RecordedProgram) -> Iterator[Replica]
         for record in catalog.records(program.service):
             version = record.instance.version
             if machine := machine_of_instance(record.instance.id, version):
+                machine = program.current_name(machine)
                 yield Replica(machine, version, record.health, record.suspect, record.since_ms)
         return
 
     running, _ = split_runs(catalog, program.service)
     for run in running:
         if is_deployed_version(run.version):
-            yield Replica(
-                short_name(run.host), run.version, "passing", is_silent=False, since_ms=run.since_ms
-            )
+            machine = program.current_name(short_name(run.host))
+            yield Replica(machine, run.version, "passing", is_silent=False, since_ms=run.since_ms)

@@ -8,6 +8,7 @@ cluster for the old one. The directory has a temporary name until all of its con
 import os
 import secrets
 import shutil
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -21,8 +22,10 @@ from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
 from waypost._consensus.storage.wal import Wal
 from waypost._protocol.member_names import validate_member_name
+from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord
+from waypost._protocol.versioned import as_of
 from waypost._server.catalog.snapshot_format import dump, load
-from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.trust import Trust
 from waypost._server.cluster.data_files import check_not_nested
 from waypost._server.cluster.directory_identity import (
@@ -34,6 +37,8 @@ from waypost._server.cluster.inspection import Contents, contents_of
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost.errors import Invalid
+
+_NewerRecords = Callable[[Mapping[str, ApplicationRecord]], Iterable[ApplicationRecord]]
 
 
 class Restored(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,10 +60,18 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     """The fingerprint of the restored registry, or "" if it has no secret."""
     saved_fingerprint: str = ""
     """The fingerprint in the backup. A cluster that still has its first secret stores none."""
+    updated_applications: list[str] = []
+    """The applications of whose deploys this machine knew more than the backup."""
 
 
 def restore(
-    source: Path, data_dir: Path, *, name: str, secret: str = "", revoke_all: bool = False
+    source: Path,
+    data_dir: Path,
+    *,
+    name: str,
+    secret: str = "",
+    revoke_all: bool = False,
+    newer_records: _NewerRecords = lambda _: (),
 ) -> Restored:
     """Create a data directory from a snapshot file.
 
@@ -68,6 +81,8 @@ def restore(
         name: The name of the new node.
         secret: The cluster secret. If it is empty, a secured registry gets a new secret.
         revoke_all: Whether to revoke all tokens. Identities keep their grants and instances.
+        newer_records: Receives the backup's records of deployed applications by source, and
+            returns the records that replace or complete them.
 
     Returns:
         A summary of the new directory.
@@ -84,6 +99,7 @@ def restore(
     source_info = read_snapshot_info(disk, source.name)
     catalog = load(chunks_of(disk, source.name))
     _adopt_sessions(catalog, name)
+    updated_applications = _update_applications(catalog, newer_records)
 
     saved_fingerprint = catalog.trust.fingerprint
     # Discard the node keys and invites of the old cluster.
@@ -127,6 +143,7 @@ def restore(
         has_new_secret=has_new_secret,
         fingerprint=ClusterSecret(secret).fingerprint if secret else "",
         saved_fingerprint=saved_fingerprint,
+        updated_applications=updated_applications,
     )
 
 
@@ -158,6 +175,20 @@ def _adopt_sessions(catalog: Catalog, name: str) -> None:
     """
     for session in list(catalog.sessions):
         catalog.sessions.put(msgspec.structs.replace(session, node=name))
+
+
+def _update_applications(catalog: Catalog, newer_records: _NewerRecords) -> list[str]:
+    """Store the newer records, so that a machine that returns learns of the later deploys."""
+    saved = {source: stored.record for source, stored in catalog.applications.items()}
+
+    updated = list[str]()
+    for newer in newer_records(saved):
+        record = as_of(newer, catalog.version)
+        has_place = record.source in saved or len(catalog.applications) < APPLICATIONS_MAX
+        if has_place and record != saved.get(record.source):
+            catalog.applications[record.source] = StoredApplication(record, catalog.now_ms)
+            updated.append(record.source)
+    return sorted(updated)
 
 
 def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: str) -> None:

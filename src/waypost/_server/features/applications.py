@@ -11,7 +11,7 @@ from waypost._protocol.native.application_requests import validate_put_applicati
 from waypost._protocol.native.applications import ApplicationRecord, ApplicationState
 from waypost._protocol.native.commands import PutApplication
 from waypost._protocol.native.configuration import validate_source
-from waypost._server.catalog.applications import replicas_of
+from waypost._server.catalog.applications import has_room, replicas_of
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
@@ -56,7 +56,8 @@ class ApplicationOperations:
         stored = self._node.catalog.applications.get(source)
         version = self._node.catalog.version
         if stored is None:
-            return ApplicationState(record=None, cluster_version=version)
+            is_full = not has_room(self._node.catalog)
+            return ApplicationState(record=None, cluster_version=version, is_full=is_full)
 
         alive = await self._alive(stored.record)
         return ApplicationState(record=stored.record, alive=alive, cluster_version=version)

@@ -19,7 +19,8 @@ from waypost._protocol.native.commands import (
     SetAccess,
 )
 from waypost._protocol.native.declarations import DeclaredJob
-from waypost._server.catalog.applications import WHY_DEPARTED
+from waypost._protocol.versions import V1, V2
+from waypost._server.catalog.applications import WHY_DEPARTED, has_room
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog, StoredApplication
@@ -79,6 +80,26 @@ def test_full_table_refuses_only_new_sources(catalog: Catalog) -> None:
 
     assert put(catalog, ApplicationRecord(source="another")) == "rejected"
     assert not put(catalog, replace(SHOP, serial=6))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("version", "refusal"), [(V1, "rejected"), (V2, "")])
+def test_oldest_removed_application_makes_room(
+    catalog: Catalog, version: int, refusal: str
+) -> None:
+    catalog.version = version
+    for number in range(APPLICATIONS_MAX - 1):
+        current = "/srv/r1" if number == APPLICATIONS_MAX - 2 else ""
+        deploy = APPLICATIONS_MAX - number
+        put(
+            catalog,
+            ApplicationRecord(source=str(number), deploy=deploy, completed=1, current=current),
+        )
+    before = set(catalog.applications)
+
+    assert has_room(catalog) == (not refusal)
+    assert put(catalog, ApplicationRecord(source="another")) == refusal
+    assert before - catalog.applications.keys() == (set() if refusal else {"253"})
 
 
 @pytest.mark.parametrize(
