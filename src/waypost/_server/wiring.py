@@ -95,7 +95,10 @@ def build_features(
 
     RefusedLogins(registry, issuers)
     faults = CallFaults(node, reachability, traffic)
-    diagnostics = _build_diagnostics(registry, traffic, survey, faults, protection, backup_schedule)
+    standings = Standings(node)
+    diagnostics = _build_diagnostics(
+        registry, traffic, survey, faults, protection, standings, backup_schedule
+    )
     return Features(
         registry=registry,
         config=config,
@@ -103,7 +106,7 @@ def build_features(
         check_runner=check_runner,
         agents=AgentOperations(registry, checks),
         reachability=reachability,
-        standings=Standings(node),
+        standings=standings,
         identities=identities,
         configuration=ConfigurationOperations(
             registry, identities, protection, issuers, webhooks, controller.callers_of
@@ -131,12 +134,13 @@ def _build_diagnostics(
     survey: RolloutSurvey,
     faults: CallFaults,
     protection: ServiceProtection,
+    standings: Standings,
     backup_schedule: Callable[[], BackupSchedule] | None,
 ) -> Diagnostics:
     node = registry.node
     missing = MissingServices(node, registry.unfiltered, traffic)
     states = ServiceStates(node, missing, traffic, faults)
-    monitor = Monitor(node, missing, traffic, survey, states)
+    monitor = Monitor(node, missing, traffic, survey, states, standings)
 
     disk = DiskSpace(node)
     reports = NodeReports(node, node.peers, disk, backup_schedule)

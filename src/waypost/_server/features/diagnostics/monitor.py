@@ -23,6 +23,7 @@ from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.service_scan import ServiceScan
 from waypost._server.features.diagnostics.states import ServiceStates
+from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import scheduler
@@ -96,6 +97,7 @@ class Monitor:
         traffic: Traffic,
         rollouts: RolloutSurvey,
         states: ServiceStates,
+        standings: Standings,
     ) -> None:
         self._node = node
         self._missing = missing
@@ -103,7 +105,9 @@ class Monitor:
         self.agents = AgentSurvey(node)
         self.services = ServiceProblems(node, traffic)
         self.programs = ProgramStates(node)
-        self.placements = PlacementStates(node, states.losses)
+        self.placements = PlacementStates(
+            node, states.losses, standings, self.services, self.programs
+        )
         self._rollouts = rollouts
 
         self._survey_at_ns = 0

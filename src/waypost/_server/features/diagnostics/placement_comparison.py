@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from waypost._protocol.native.applications import (
-    WRITE_INTERVAL_S,
     Placement,
     RecordedProgram,
     machine_of_instance,
@@ -30,15 +29,15 @@ from waypost._protocol.native.placements import (
     ReplicaState,
 )
 from waypost._server.catalog.applications import Replica, replicas_of
+from waypost._server.catalog.deploys import is_deploying
 from waypost._server.catalog.runs import split_runs
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.diagnostics.crash_loops import worker_loops
 from waypost._server.features.diagnostics.losses import Losses
+from waypost._server.features.standings import Standings
 from waypost._server.runtime.chunking import Steps
 
-DEPLOY_SILENCE_MS: Final = round(4 * WRITE_INTERVAL_S * 1000)
-"""The time without a write after which a deploy counts as interrupted. A few writes may fail."""
 _NOWHERE: Final = Placement(version="", folder="", replicas=0, build="", deploy=0)
 """The placement of a program on a machine where it should not run."""
 _TABLES: Final[dict[str, EntryKind]] = {"service": "services", "worker": "workers", "job": "jobs"}
@@ -70,18 +69,20 @@ class Comparison:
     """
 
     def __init__(
-        self, catalog: Catalog, losses: Losses, stored: StoredApplication, now_ms: int
+        self,
+        catalog: Catalog,
+        losses: Losses,
+        standings: Standings,
+        stored: StoredApplication,
+        now_ms: int,
     ) -> None:
         self._catalog = catalog
         self._service_crashes = losses
+        self._standings = standings
         self._record = stored.record
         self._written_ms = stored.written_ms
         self._now_ms = now_ms
-
-        # A deploy rewrites the record regularly, so an old record means that it was interrupted.
-        # A deploy cannot write while it stops a program, which may take up to ``stop_ms``.
-        is_recent = now_ms - stored.written_ms < DEPLOY_SILENCE_MS + stored.record.stop_ms
-        self._is_deploying = stored.record.is_deploying and is_recent
+        self._is_deploying = is_deploying(stored, now_ms)
 
     def application(self) -> Steps[ApplicationHealth]:
         """Return the state of every placement of the application."""
@@ -155,15 +156,20 @@ class Comparison:
         difference = self._compare(program, replicas, placement.version, wanted)
         groups = _groups_of(program, replicas)
 
-        # A difference from the record takes precedence over the health of the replicas.
+        is_crashing = bool(replicas or wanted) and self._keeps_crashing(program, machine)
+
+        # A difference from the record takes precedence over the health of the replicas, unless a
+        # crash loop explains it.
         state: PlacementState
-        if difference.missing:
+        if difference.missing and not is_crashing:
             state = "missing"
         elif difference.unrecorded:
             state = "unrecorded"
         elif difference.is_being_replaced:
             state = "deploying"
-        elif replicas and self._keeps_crashing(program, machine):
+        elif is_crashing or (
+            replicas and self._standings.has_lost_paths(self._record.source, machine, name)
+        ):
             state = "unhealthy"
         elif replicas:
             state = _summary_of(groups)
@@ -183,6 +189,7 @@ class Comparison:
             age_ms=self._age_of(replicas, latest_run),
             folder=placement.folder,
             build=placement.build,
+            is_crashing=is_crashing,
         )
 
     def _compare(
