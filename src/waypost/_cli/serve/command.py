@@ -525,6 +525,10 @@ def _die(error: BaseException) -> None:
         )
         os._exit(exits.DISK_FAILED)
 
+    if isinstance(error, MemoryError):
+        write_now("waypost: The node is exiting for lack of memory. Give it more, and restart it.")
+        os._exit(exits.BROKEN)
+
     for line in "".join(traceback.format_exception(error)).splitlines():
         write_now(line)
     write_now(

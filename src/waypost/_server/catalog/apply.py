@@ -64,11 +64,12 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 
     Raises:
         FailedEntry: A bug has left the entry partly applied.
+        MemoryError: The entry is partly applied too, but may succeed after a restart.
     """
     assert index > catalog.revision, (index, catalog.revision)
     try:
         return _apply_entry(catalog, index, batch)
-    except FailedEntry:
+    except (FailedEntry, MemoryError):
         raise
     except Exception as error:  # No single command has failed, so name all of them.
         raise FailedEntry(index, batch.parts, error) from error
@@ -156,6 +157,8 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
             run = COMMANDS[type(command)]
             try:
                 outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))
+            except MemoryError:
+                raise
             except Exception as error:
                 raise FailedEntry(catalog.revision, [[acts_for, command]], error) from error
         catalog.applied.attributed.append((acts_for, commands, outcomes))
@@ -170,6 +173,8 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
         run = COMMANDS[type(command)]
         try:
             outcomes.append(refused or run(catalog, command))
+        except MemoryError:
+            raise
         except Exception as error:
             raise FailedEntry(catalog.revision, [[command]], error) from error
     return outcomes

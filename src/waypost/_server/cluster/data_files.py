@@ -4,6 +4,7 @@ The module that reads a file checks its content. The faults that are common to a
 here, so that each of them produces one error that names the file and the fix.
 """
 
+import errno
 import os
 import stat
 import sys
@@ -18,7 +19,7 @@ from waypost._consensus.storage.disk import LOCK_NAME
 from waypost._server.cluster.directory_identity import IDENTITY, unreadable_identity
 from waypost._server.pki.node_keys import KEYS
 from waypost._server.registry.audit.trail import FOLDER as AUDIT
-from waypost.errors import CorruptData, Invalid
+from waypost.errors import CorruptData, Invalid, StorageFailed
 
 _LOG_AND_SNAPSHOTS: Final = ("wal-*.log", "snap-*.snap")
 _FILES: Final = (
@@ -38,6 +39,8 @@ _FOLDER_FILES: Final = {
 """The name patterns of the files in each subdirectory."""
 _NO_FILE_TYPE: Final = 0
 """A file mode that is neither a directory nor a regular file."""
+_BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG
+"""The errors of a link that leads nowhere. Any other error of ``stat`` may pass by itself."""
 _SEARCHED_MAX: Final = 10_000
 """The number of files searched for another registry, so that a large tree cannot delay a start."""
 
@@ -48,6 +51,7 @@ def check_data_files(data_dir: str) -> None:
     Raises:
         CorruptData: A file has the wrong type or permissions, or the identity file is missing.
         Invalid: The directory is new, and is inside or around another data directory.
+        StorageFailed: The system cannot examine a file at the moment.
     """
     root = Path(data_dir)
     if not os.path.lexists(root / IDENTITY):
@@ -117,7 +121,12 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
         if not path.is_symlink():
             return  # A node that is still running here has deleted the file.
         mode = _NO_FILE_TYPE  # The link is broken.
-    except OSError:
+    except OSError as error:
+        if error.errno not in _BAD_LINK_ERRORS:
+            raise StorageFailed(
+                f"Cannot examine {path} ({error.strerror}). Check the disk and the free memory, "
+                "and restart the node."
+            ) from error
         mode = _NO_FILE_TYPE
 
     has_right_type = stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)

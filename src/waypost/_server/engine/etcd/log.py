@@ -46,7 +46,7 @@ from waypost._server.interop.etcd.client import Compacted, EtcdClient, pause_aft
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.writes.slow_log import HUNG_NS
 from waypost._server.runtime.tasks import cancel_all
-from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable, WaypostError
+from waypost.errors import CorruptData, Invalid, StorageFailed, TimedOut, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
@@ -555,7 +555,8 @@ class EtcdLog:
         if isinstance(error, WaypostError):
             failure = error
         else:
-            failure = CorruptData(f"Unexpected error in the etcd log: {error!r}")
+            # This says nothing about the data, and a restart may help, as after a lack of memory.
+            failure = StorageFailed(f"The log in etcd has failed ({error!r}). Restart the node.")
         log.critical("This node can no longer follow the log in etcd: %r", error)
 
         self._failure = failure
