@@ -32,13 +32,72 @@ END_S_MAX = 5.0
 The period is short, because the program is no longer registered and its replacement will need the
 same port.
 """
+_CHUNK_BYTES = 65_536
+"""The usual capacity of a pipe. A socket that is ready for writing takes that without blocking."""
+_PIPE_BYTES_MAX = 2**20
+"""The capacity to which a program without privileges can enlarge its pipe."""
+_GATHER_S = 0.001
+"""The pause after copying little output, so that a chatty program wakes us once for many lines."""
+_LITTLE_BYTES = _CHUNK_BYTES // 4
+"""A program that writes more between two copies could fill its pipe during the pause."""
+
+
+class _Output:
+    """Copies the program's output from a pipe to the journal, without waiting for either.
+
+    While the journal takes nothing, the pipe fills up and holds the program back. The supervisor
+    still forwards signals.
+    """
+
+    def __init__(self, pipe: int, journal: int) -> None:
+        """The arguments are descriptors. ``pipe`` is -1 if there is nothing to copy."""
+        self._pipe = pipe
+        self._journal = journal
+
+    def wait_for(self, sources: list[int], timeout_s: float | None) -> list[int]:
+        """Return the readable ``sources``, like ``select``, or none after copying some output."""
+        if self._pipe < 0:
+            return select.select(sources, [], [], timeout_s)[0]
+
+        ready, _, _ = select.select([*sources, self._pipe], [], [], timeout_s)
+        if self._pipe not in ready:
+            return ready
+
+        ready, has_room, _ = select.select(sources, [self._journal], [], timeout_s)
+        if has_room and self._copy(_CHUNK_BYTES) < _LITTLE_BYTES and not ready:
+            time.sleep(_GATHER_S)
+        return ready
+
+    def flush(self) -> None:
+        """Copy what the pipe holds now. Its end may never come, if a daemon keeps it open."""
+        if self._pipe >= 0 and select.select([self._pipe], [], [], 0)[0]:
+            self._copy(_PIPE_BYTES_MAX)
+
+    def _copy(self, count: int) -> int:
+        """Copy up to ``count`` bytes from the readable pipe, and return their number."""
+        data = os.read(self._pipe, count)
+        if not data:
+            os.close(self._pipe)
+            self._pipe = -1
+
+        written = 0
+        try:
+            while written < len(data):
+                written += os.write(self._journal, data[written:])
+        except OSError:  # The program must outlive a journal that has failed.
+            return len(data)
+        return written
 
 
 class Supervision:
     """Follows a running program. Every signal must be blocked."""
 
-    def __init__(self, wrapper: int, program: int) -> None:
-        """``wrapper`` is the descriptor of the socket, and ``program`` is a process id."""
+    def __init__(self, wrapper: int, program: int, pipe: int = -1, journal: int = -1) -> None:
+        """``wrapper`` is the descriptor of the socket, and ``program`` is a process id.
+
+        If the program writes to a ``pipe``, its output is copied to the descriptor ``journal``.
+        """
+        self._output = _Output(pipe, journal)
         self._wrapper = wrapper
         self._program = program
         self._has_wrapper = True
@@ -65,7 +124,7 @@ class Supervision:
 
         while self._reap():
             sources = [wakeup_reader, self._wrapper] if self._has_wrapper else [wakeup_reader]
-            ready, _, _ = select.select(sources, [], [], self._time_left())
+            ready = self._output.wait_for(sources, self._time_left())
             if wakeup_reader in ready:
                 os.read(wakeup_reader, 4096)
             if self._wrapper in ready:
@@ -159,6 +218,10 @@ class Supervision:
                 self._pass_terminal(pid, os.getpgrp())
                 self._is_running = False
                 status = os.waitstatus_to_exitcode(wait_status)
+
+        if status is not None or not are_any_left:
+            # The last lines must precede whatever the wrapper and systemd log about the end.
+            self._output.flush()
 
         if status is not None:
             self._report(f"ended {status} {int(are_any_left)}")

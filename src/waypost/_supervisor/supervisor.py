@@ -10,6 +10,9 @@ On Linux, the supervisor adopts orphaned descendants (PR_SET_CHILD_SUBREAPER in 
 also tracks programs that daemonize or replace themselves. On other systems, it can only signal the
 program's process group.
 
+Under systemd, the output is a socket to the journal, which Linux cannot open as /dev/stdout or
+/dev/stderr. The program therefore gets a pipe, which the supervisor copies to that socket.
+
 The wrapper sends single bytes, each of which is a signal to forward.
 The supervisor sends lines: either ``failed ERRNO``, or ``started`` and later ``ended STATUS LEFT``,
 where LEFT is 1 if descendants are still running. It closes the socket when all of them have exited.
@@ -36,6 +39,8 @@ _SET_SUBREAPER: Final = 36
 _CHECK_REFUSED: Final = 3
 """The exit code of a check that has returned False. Python itself exits with 1 or 2."""
 _Mask = set[int | signal.Signals]
+_Start = Callable[[Mapping[int, int]], "subprocess.Popen[bytes]"]
+"""Starts the program, with the given replacements for descriptors 1 and 2."""
 
 
 def fork_supervisor(
@@ -135,7 +140,7 @@ def kill_children() -> None:
                 os.waitpid(pid, 0)
 
 
-def _supervise(wrapper: socket.socket, start: Callable[[], "subprocess.Popen[bytes]"]) -> NoReturn:
+def _supervise(wrapper: socket.socket, start: _Start) -> NoReturn:
     """Run the supervisor in the forked process, then exit without running exit handlers."""
     try:
         adopt_orphans()
@@ -143,21 +148,46 @@ def _supervise(wrapper: socket.socket, start: Callable[[], "subprocess.Popen[byt
         own_env = dict(os.environ)
 
         try:
-            program = start()
+            streams = _journal_streams()
+            reader, writer = os.pipe() if streams else (-1, -1)
+            # Both streams share the pipe, as they have shared the socket, to keep the lines' order.
+            program = start(dict.fromkeys(streams, writer))
         except OSError as error:
             _report(wrapper, f"failed {error.errno}")
         else:
             _report(wrapper, "started")
-            _continue_in_small_interpreter(wrapper, program.pid, own_env)
-            Supervision(wrapper.fileno(), program.pid).run()
+            arguments = [wrapper.fileno(), program.pid]
+            if streams:
+                os.close(writer)
+                os.set_inheritable(reader, True)
+                arguments += reader, streams[0]
+
+            wrapper.set_inheritable(True)
+            _continue_in_small_interpreter(arguments, own_env)
+            Supervision(*arguments).run()
     except BaseException as error:  # noqa: BLE001  (never unwind into the wrapper's code)
         sys.excepthook(type(error), error, error.__traceback__)
     finally:
         os._exit(0)
 
 
+def _journal_streams() -> list[int]:
+    """Return those of the descriptors 1 and 2 that lead to the journal. See systemd.exec(5)."""
+    streams = list[int]()
+    for descriptor in 1, 2:
+        with contextlib.suppress(OSError):  # The descriptor may be closed.
+            status = os.fstat(descriptor)
+            if os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}":
+                streams.append(descriptor)
+    return streams
+
+
 def _start(
-    command: Sequence[str], env: Mapping[str, str], directory: Path | None, mask: _Mask
+    command: Sequence[str],
+    env: Mapping[str, str],
+    directory: Path | None,
+    mask: _Mask,
+    outputs: Mapping[int, int],
 ) -> "subprocess.Popen[bytes]":
     """Start the program with the signal mask ``mask``."""
     # systemd sets these variables to the PID of the process that it has started, which is the
@@ -175,6 +205,8 @@ def _start(
     os.environ.update(env)
     return subprocess.Popen(
         command,
+        stdout=outputs.get(1),
+        stderr=outputs.get(2),
         cwd=directory,
         close_fds=False,  # The wrapper's own descriptors are not inheritable.
         process_group=0,
@@ -187,9 +219,7 @@ def _report(wrapper: socket.socket, line: str) -> None:
         wrapper.sendall(f"{line}\n".encode())
 
 
-def _continue_in_small_interpreter(
-    wrapper: socket.socket, program: int, env: dict[str, str]
-) -> None:
+def _continue_in_small_interpreter(arguments: Sequence[int], env: dict[str, str]) -> None:
     """Replace this process with a new interpreter that runs only ``supervision.py``.
 
     That frees the memory which the supervisor has inherited from the wrapper. The children, the
@@ -205,11 +235,9 @@ def _continue_in_small_interpreter(
     # also ignores the PYTHON* variables, so it cannot be used if the interpreter needs PYTHONHOME.
     needs_env = "PYTHONHOME" in env and not sys.flags.ignore_environment
     flags = "-SP" if needs_env else "-SI"
-    arguments = [flags, str(script), str(wrapper.fileno()), str(program)]
 
-    wrapper.set_inheritable(True)
     with contextlib.suppress(OSError):
-        os.execve(sys.executable, [sys.executable, *arguments], env)
+        os.execve(sys.executable, [sys.executable, flags, str(script), *map(str, arguments)], env)
 
 
 def _prctl(option: int, value: int) -> None:
