@@ -9,5 +9,6 @@ The folders are named after where their code runs:
 
 They share the modules beside this file. ``connection`` reaches a machine, ``greeting`` compares
 the two builds, and ``messages`` has the values of a deploy that travel there. ``units``, ``state``
-and ``manifests`` describe the files on a machine, and ``systemctl`` and ``systemd_host`` change it.
+and ``manifests`` describe the files on a machine, and ``systemctl``, ``systemd_host`` and
+``needrestart`` change it.
 """

@@ -21,6 +21,10 @@ ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-
 """The whole environment of a command, so that the caller's variables cannot redirect root."""
 _NOTICES_MAX: Final = 20
 """An upper bound for the messages that systemd logs about one invocation of a unit."""
+_OUT_OF_MEMORY: Final = "fe6faa94e7774663a0da52717891d8ef"
+"""The id of systemd's message that Linux has killed a process of a unit for lack of memory."""
+_KILL_ENDINGS: Final = "was killed by signal 9", "exited with code 137"
+"""How a program ends if Linux kills it, or the command for which its shell waits."""
 _LINKS_MAX: Final = 40
 """The number of symlinks after which Linux reports a loop."""
 
@@ -246,8 +250,27 @@ def logged_ending(unit: str, since_s: float) -> str:
         status = entry.get("EXIT_STATUS")
         if status:
             has_exited = entry.get("EXIT_CODE") == "exited"
-            return f"exited with code {status}" if has_exited else f"was killed by signal {status}"
+            how = "exited with code" if has_exited else "was killed by signal"
+            return with_memory_kill(f"{how} {status}", entry.get("INVOCATION_ID", ""))
     return ""
+
+
+def with_memory_kill(ending: str, invocation: str) -> str:
+    """Add to a unit's ending that Linux has killed one of its processes for lack of memory, if so.
+
+    Under ``OOMPolicy=continue``, the unit's result does not show that. ``invocation`` is the id of
+    the unit's start, or "" if it is unknown.
+    """
+    if not invocation:
+        return ending
+
+    run("journalctl", "--sync", check=False)
+    matches = "_PID=1", f"MESSAGE_ID={_OUT_OF_MEMORY}", f"INVOCATION_ID={invocation}"
+    if not _journalctl("--quiet", "--output=json", "--lines=1", *matches):
+        return ending
+    if ending in _KILL_ENDINGS:
+        return "ran out of memory"
+    return f"{ending} after one of its processes ran out of memory"
 
 
 def _journalctl(*arguments: str) -> list[str]:

@@ -21,7 +21,7 @@ VOLUMES_NAME: Final = "waypost-volumes"
 """The name of the directory in /var/lib that contains all volumes. Only root can enter it."""
 _MARK: Final = "X-Waypost="
 """Begins the line that tells whose file this is. systemd ignores keys that begin with X-."""
-_HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
+HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
 _RESTART_S: Final = 2
 """The pause before a restart. Without a limit on restarts, it keeps a crash loop cheap."""
 _ABORT_S: Final = 3
@@ -137,7 +137,7 @@ def mark_in(text: str) -> Mark | None:
 
 def mark_text_in(text: str) -> str:
     """Return the JSON of a unit's mark, or "" if the unit is not from this command."""
-    if not text.startswith(_HEADER):
+    if not text.startswith(HEADER):
         return ""
 
     for line in text.splitlines():
@@ -190,6 +190,9 @@ def _process(spec: UnitSpec) -> list[str]:
     for path, folder in spec.writable_paths.items():
         lines.append(f"BindPaths={folder}:{path}")
 
+    # By default, systemd stops the whole unit if Linux kills one process for lack of memory. A
+    # server such as gunicorn or PostgreSQL replaces that process by itself.
+    lines.append("OOMPolicy=continue")
     lines.append("KillMode=mixed")  # Only 'waypost run' gets the stop signal, so that it can drain.
     lines.append(f"TimeoutStopSec={spec.stop_s:.0f}")
     if spec.kind != "job":  # On SIGABRT, 'waypost run' kills the program and records why.
@@ -232,4 +235,4 @@ def target_text(source: str, program: str, accepted: AcceptedVersion, namespace:
 def _text(mark: Mark, unit: Sequence[str], heading: str, section: Sequence[str]) -> str:
     description = f"Description={mark.program} {mark.version} of {mark.source}"
     owner = _MARK + msgspec.json.encode(mark).decode()
-    return "\n".join((_HEADER, "[Unit]", description, owner, *unit, "", heading, *section, ""))
+    return "\n".join((HEADER, "[Unit]", description, owner, *unit, "", heading, *section, ""))

@@ -159,6 +159,18 @@ def test_only_systemd_can_speak_about_another_unit(fleet: Fleet) -> None:
     assert genuine.is_from_systemd
 
 
+def test_only_journald_can_report_dropped_lines(fleet: Fleet) -> None:
+    fleet.install("r1", worker("api") + worker("mail"))
+    text = "Suppressed 62501 messages from shop-api@r1-1.service"
+    forged: dict[str, object] = {"_TRANSPORT": "stdout", "_SYSTEMD_UNIT": "shop-mail@r1-1.service"}
+
+    [line] = lines_of(
+        fleet, {"MESSAGE": text, **forged}, {"MESSAGE": text, "_TRANSPORT": "driver"}, pattern="Err"
+    )
+
+    assert (line.text, line.version, line.is_from_systemd) == (text, "r1", True)
+
+
 def test_pattern_finds_a_line_with_control_characters(fleet: Fleet) -> None:
     fleet.install("r1", worker("api"))
     plain: dict[str, object] = {"_SYSTEMD_UNIT": "shop-api@r1-1.service"}

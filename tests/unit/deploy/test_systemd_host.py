@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from waypost._deploy import systemd_host
+from waypost._deploy.systemctl import UnitState
 from waypost.errors import Rejected
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has systemd.")
@@ -324,3 +325,30 @@ def test_journal_has_the_ending_before_a_restart(
     commands.output = f'{{"MESSAGE": "Started"}}\n{json.dumps(entry)}\n'
 
     assert systemd_host.logged_ending("shop-api@r1-1.service", 0) == ending
+
+
+@pytest.mark.parametrize(
+    ("code", "status", "is_logged", "ending"),
+    [
+        ("2", "9", True, "ran out of memory"),
+        ("1", "137", True, "ran out of memory"),
+        ("1", "3", True, "exited with code 3 after one of its processes ran out of memory"),
+        ("2", "9", False, "was killed by signal 9"),
+    ],
+)
+def test_only_the_journal_shows_a_kill_for_lack_of_memory(
+    commands: _Commands, code: str, status: str, is_logged: bool, ending: str
+) -> None:
+    commands.output = "{}\n" if is_logged else ""
+    properties = {"ExecMainCode": code, "ExecMainStatus": status, "InvocationID": "ab12"}
+
+    assert UnitState({"Result": "signal", **properties}).ending == ending
+    assert commands.lines[-1].endswith(
+        "_PID=1 MESSAGE_ID=fe6faa94e7774663a0da52717891d8ef INVOCATION_ID=ab12"
+    )
+
+
+def test_kill_for_lack_of_memory_is_found_after_a_restart(commands: _Commands) -> None:
+    commands.output = '{"EXIT_CODE": "killed", "EXIT_STATUS": "9", "INVOCATION_ID": "ab12"}\n'
+
+    assert systemd_host.logged_ending("shop-api@r1-1.service", 0) == "ran out of memory"

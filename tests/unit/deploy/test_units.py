@@ -36,6 +36,7 @@ Environment=PYTHONUNBUFFERED=1
 Environment=PORT=20000
 BindReadOnlyPaths=/m1/var/lib/waypost-deploy/shop/api@r1.toml:/srv/r1/services.toml
 BindReadOnlyPaths=/m1/var/lib/waypost-deploy/shop/api@r1.env:/srv/r1/.env
+OOMPolicy=continue
 KillMode=mixed
 TimeoutStopSec=30
 TimeoutStopFailureMode=abort
@@ -54,7 +55,7 @@ TARGET = """\
 Description=api r1 of shop
 X-Waypost={"source":"shop","program":"api","version":"r1","accepted":{"kind":"service",\
 "version":"r1","folder":"/srv/r1","replicas":2,"has_data":false,"is_scheduled":false,\
-"prerequisites":["db"],"revision":0,"build":"1.0.0","job_key":""}}
+"prerequisites":["db"],"revision":0,"build":"1.0.0","job_key":"","machine":"m1"}}
 Wants=shop-api@r1-1.service
 Wants=shop-api@r1-2.service
 

@@ -30,6 +30,7 @@ from waypost._cli import exits
 from waypost._cli.output import echo
 from waypost._cli.serve.access import must_be_secured, read_join
 from waypost._client.admin import request_access, request_cluster
+from waypost._deploy import needrestart
 from waypost._deploy import systemd_host as host
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
@@ -122,6 +123,7 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     saved_settings = _write_config_and_secret(old_config_text, settings)
     digest = _installation_digest(saved_settings)
     host.write_file(UNIT_FILE, unit_text(digest))
+    needrestart.exclude_units()
 
     # Start or restart the node only to join, or if its build or configuration is out of date.
     must_start = bool(pending_join) or not _runs_with(digest)

@@ -2,7 +2,8 @@
 
 A program can set any field of its entries, except those that begin with an underscore. The field
 ``_SYSTEMD_UNIT`` therefore decides whose line an entry is. Only an entry from systemd itself
-(process 1) is trusted to name its unit in ``UNIT``. See systemd.journal-fields(7).
+(process 1) is trusted to name its unit in ``UNIT``, and only one from journald to report dropped
+lines. See systemd.journal-fields(7).
 """
 
 import itertools
@@ -32,7 +33,9 @@ from waypost._deploy.operate.inventory import DeployedProgram, programs_on
 from waypost.errors import Rejected
 
 _UNIT: Final = re.compile(r"(?P<account>[^@]+)@(?P<version>.+)-(?P<replica>\w+)\.service")
-_FIELDS: Final = "MESSAGE,UNIT,_PID,_SYSTEMD_UNIT"
+_FIELDS: Final = "MESSAGE,UNIT,_PID,_SYSTEMD_UNIT,_TRANSPORT"
+_DROPPED: Final = re.compile(r"Suppressed \d+ messages from (?:\S*/)?(?P<unit>\S+)")
+"""The notice of journald that a unit has exceeded its rate limit."""
 _NO_MATCH: Final = "No data available"
 """The error of journalctl if no unit in the journal matches a pattern."""
 _ENTRY_BYTES_MAX: Final = 2**20
@@ -57,9 +60,13 @@ class LineFilter:
 
     def lines_in(self, entries: Iterable[_Entry]) -> Iterator[LogLine]:
         for entry in entries:
-            is_from_systemd = entry.get("_PID") == "1"
+            text = systemd_host.message_text(entry.get("MESSAGE"))
+            is_from_journald = entry.get("_TRANSPORT") == "driver"
+            dropped = _DROPPED.fullmatch(text) if is_from_journald else None
+            is_from_systemd = is_from_journald or entry.get("_PID") == "1"
+
             unit_field = "UNIT" if is_from_systemd else "_SYSTEMD_UNIT"
-            unit_name = str(entry.get(unit_field))
+            unit_name = dropped["unit"] if dropped else str(entry.get(unit_field))
             unit = _UNIT.fullmatch(unit_name)
             if unit is None:
                 continue
@@ -68,8 +75,8 @@ class LineFilter:
                 self._owners[unit_name] = self.programs().get(unit["account"])
             program = self._owners[unit_name]
 
-            text = systemd_host.message_text(entry.get("MESSAGE"))
-            if program is not None and self._pattern.search(text):
+            # Any of the dropped lines may have matched the pattern.
+            if program is not None and (dropped or self._pattern.search(text)):
                 yield LogLine(
                     time_us=int(entry["__REALTIME_TIMESTAMP"]),
                     program=program.title,
