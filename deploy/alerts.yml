@@ -81,6 +81,7 @@ groups:
         expr: >-
           max by (job, service) (waypost_service_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
           unless on (job, service) waypost_traffic_calls_failing > 0
+          unless on (job, service) waypost_degraded_by_machine
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.service }} has a faulty instance, or fewer usable ones than its declared minimum.", runbook: "docs/reference/runbook.md#waypostservicedegraded"}
@@ -95,7 +96,10 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "No replica of the worker {{ $labels.program }} stays running.", runbook: "docs/reference/runbook.md#waypostworkerdown"}
       - alert: WaypostWorkerDegraded
-        expr: max by (job, program) (waypost_program_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
+        # WaypostMemberDown or WaypostReplicaMissing reports the loss of a machine.
+        expr: >-
+          max by (job, program) (waypost_program_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
+          unless on (job, program) label_replace(waypost_degraded_by_machine, "program", "$1", "service", "(.+)")
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The worker {{ $labels.program }} has missing or failing replicas.", runbook: "docs/reference/runbook.md#waypostworkerdegraded"}

@@ -103,12 +103,14 @@ def _print_application(application: ApplicationHealth) -> None:
 
 def _row_of(placement: PlacementHealth) -> "list[str | Text]":
     count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
+    is_crashing = placement.is_crashing and placement.state == "unhealthy"
+    state = "crashing" if is_crashing else placement.state
     return [
         placement.machine,
         placement.program,
         f"{count}{placement.version}" or "-",
         _replicas_text(placement),
-        output.styled(placement.state, _STYLES.get(placement.state, "")),
+        output.styled(state, _STYLES.get(placement.state, "")),
         _age_text(placement.age_ms),
         placement.folder or "-",
         placement.build or "-",

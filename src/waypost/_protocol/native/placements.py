@@ -65,6 +65,8 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The folder of the version that should run, or ""."""
     build: str
     """The build of Waypost with which that version was deployed, or ""."""
+    is_crashing: bool = False
+    """Whether the program keeps crashing here. It is then ``unhealthy``, and not ``missing``."""
 
 
 class ApplicationHealth(msgspec.Struct, frozen=True):

@@ -144,6 +144,12 @@ GROUPS: Final = {
             ("program", "kind", "state"),
         ),
         Definition(
+            "waypost_degraded_by_machine",
+            "gauge",
+            "1 for a deployed service or worker that is degraded only because a machine is silent.",
+            ("service",),
+        ),
+        Definition(
             "waypost_service_pickable",
             "gauge",
             "Instances of a service that consumers may pick.",

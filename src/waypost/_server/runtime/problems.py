@@ -18,9 +18,9 @@ import logging
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVarTuple
+from typing import Any, Final, NamedTuple, Protocol, TypeVarTuple
 
 import msgspec
 
@@ -62,6 +62,19 @@ class ProblemEvent(msgspec.Struct, frozen=True):
     ago_s: float
     is_resolved: bool
     problem: NodeProblem
+
+
+class CommonCause(Protocol):
+    """A fault that explains several problems, which only operators may see."""
+
+    @property
+    def degraded(self) -> Container[str]:
+        """The services and workers that are degraded only because of this fault."""
+        ...
+
+    def merged_into(self, problems: Iterable[NodeProblem]) -> list[NodeProblem]:
+        """Return the problems together with this fault."""
+        ...
 
 
 class _Key(NamedTuple):
@@ -108,6 +121,7 @@ class Problems:
         self._public: list[Source] = [self.crashes.values, installation_problems]
         self._private: list[Source] = []
         self._filtered: list[FilteredSource] = []
+        self.common_cause: Callable[[], CommonCause | None] = lambda: None
 
         self._log_at_ns = now_ns + STARTING_NS
         """The time of the next check for problems to log."""
@@ -182,8 +196,14 @@ class Problems:
     ) -> list[NodeProblem]:
         """Return the current problems, the most severe first."""
         private = self._private if with_private else ()
-        filtered = (partial(source, shows, with_private) for source in self._filtered)
+        cause = self.common_cause() if with_private else None
+        filtered = [partial(source, shows, with_private) for source in self._filtered]
+        if cause is not None:
+            filtered = [partial(_unexplained, source, shows, cause) for source in self._filtered]
+
         problems = _collect((*self._readiness, *self._public, *filtered, *private))
+        if cause is not None:
+            problems = cause.merged_into(problems)
         return sorted(problems, key=lambda problem: _ORDER[problem.severity])
 
     def of_service(self, name: str, *, with_private: bool) -> list[NodeProblem]:
@@ -292,6 +312,15 @@ def _is_from_an_outage(error: Exception) -> bool:
         frames = traceback.walk_tb(error.__traceback__)
         return all(frame.f_code.co_filename.startswith("uvloop/") for frame, _ in frames)
     return isinstance(error, OSError | WaypostError)
+
+
+def _unexplained(source: FilteredSource, shows: Shows, cause: CommonCause) -> Iterable[NodeProblem]:
+    """Yield a source's problems, without the warnings that a common cause explains."""
+    # One problem may summarize several services, so the source must see the two groups apart.
+    yield from source(lambda name: shows(name) and name not in cause.degraded, True)
+    for problem in source(lambda name: shows(name) and name in cause.degraded, True):
+        if problem.is_failure or problem.kind not in ("ServiceDegraded", "WorkerDegraded"):
+            yield problem
 
 
 def _collect(sources: Iterable[Source]) -> list[NodeProblem]:

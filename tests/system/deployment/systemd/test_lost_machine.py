@@ -18,7 +18,7 @@ def test_returning_machine_runs_nothing_until_a_deploy_names_it(tmp_path: Path) 
         shop.deploy(shop.release())
 
         m3.cut_power()
-        shop.expect_problems("MemberDown", "ReplicaMissing", "ServiceDown", "ServiceDegraded")
+        shop.expect_problems("MemberDown", "ServiceDown")
         assert "m3" in m1.run("waypost ps")
 
         shop.machines = [m1, m2]

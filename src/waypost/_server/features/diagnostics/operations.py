@@ -266,7 +266,8 @@ class Diagnostics:
         traffic = await traffic_metrics(self._traffic, shows)
         rollouts = await self._rollouts.metrics(shows)
         programs = await self._programs.metrics(shows)
-        return metrics_of_services(services) + traffic + rollouts + programs
+        placements = self._placements.metrics(shows)
+        return metrics_of_services(services) + traffic + rollouts + programs + placements
 
     async def cluster(self, offset: int, limit: int) -> ClusterReport:
         """Return the details of every node, and one page of the agents."""

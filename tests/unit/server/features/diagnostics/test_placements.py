@@ -32,7 +32,8 @@ from waypost._protocol.native.commands import (
     Suspect,
 )
 from waypost._protocol.native.placements import PlacementHealth, ReplicaGroup
-from waypost._server.features.diagnostics.placement_comparison import DEPLOY_SILENCE_MS
+from waypost._protocol.problems import NodeProblem
+from waypost._server.catalog.deploys import DEPLOY_SILENCE_MS
 from waypost._server.registry.node import Node
 from waypost.errors import Denied
 from waypost.model import Health
@@ -126,7 +127,10 @@ async def test_lost_machine_is_one_problem_until_it_is_left_out(server: LocalSer
     await advance(14)
     assert not problems(server)
     await advance(4)
-    assert "lacks replicas on m2 (api, mail). " in problems(server)["ReplicaMissing"]
+    assert (
+        "No deployed program on m2 responds: shop (api, mail). "
+        in problems(server)["ReplicaMissing"]
+    )
     await advance(minutes=2)
     assert problems(server).keys() == {"ReplicaMissing"}
 
@@ -135,6 +139,76 @@ async def test_lost_machine_is_one_problem_until_it_is_left_out(server: LocalSer
     await advance(2)
     assert not problems(server)
     assert await states(server) == ["m1 api healthy", "m1 mail running"]
+
+
+def kinds(server: LocalServer) -> list[str]:
+    found = server.node.problems.current()
+    return sorted(problem.kind for problem in found if problem.scope == "clients")
+
+
+async def lose_m2(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1", "m2"), placed("mail", "m1", "m2")))
+    lost = api_replica("m2")
+    await write(server, SESSION, api_replica("m1"), lost)
+    await write(server, Deregister("api", lost.instance.id, crash="connection lost"))
+    await write(server, run_of("mail", "m1"))
+    await advance(3)
+    assert "ServiceDegraded" in kinds(server)
+    await advance(PAST_GRACE_S)
+
+
+async def test_lost_machine_explains_the_services_that_it_degrades(server: LocalServer) -> None:
+    await lose_m2(server)
+
+    assert kinds(server) == ["ReplicaMissing"]
+    assert "That leaves fewer replicas of api" in problems(server)["ReplicaMissing"]
+    # A reader who may not see machines still learns that the service is degraded.
+    public = server.node.problems.current(with_private=False)
+    assert "ServiceDegraded" in {problem.kind for problem in public}
+
+
+async def test_lost_machine_hides_no_program_that_is_down(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m2")))
+    lost = api_replica("m2")
+    await write(server, lost, Deregister("api", lost.instance.id, crash="connection lost"))
+    await advance(PAST_GRACE_S)
+
+    assert kinds(server) == ["ReplicaMissing", "ServiceDown"]
+
+
+async def test_lost_machine_hides_no_fault_elsewhere(server: LocalServer) -> None:
+    await lose_m2(server)
+    api = api_replica("m1")
+    for _ in range(3):
+        await write(server, Deregister("api", api.instance.id, crash="exited"))
+        await write(server, api)
+    await advance(3)
+
+    assert kinds(server) == ["ReplicaMissing", "ServiceDegraded"]
+
+
+async def test_lost_machine_joins_the_problem_of_its_node(server: LocalServer) -> None:
+    unreachable = NodeProblem("MemberDown", "error", "It is away.", "m2 at 10.0.0.2:8300")
+    server.node.problems.add_permanent(unreachable)
+    await lose_m2(server)
+
+    assert kinds(server) == []
+    problem = server.node.problems.current()[0]
+    assert problem.message.startswith("It is away. No deployed program on m2 responds")
+
+
+async def test_crash_loop_is_not_missing_between_two_starts(server: LocalServer) -> None:
+    await store_record(server, shop(placed("api", "m1"), placed("mail", "m1")))
+    api = api_replica("m1")
+    for number in range(3):
+        run = replace(run_of("mail", "m1"), id=str(number), session="", failure="exited")
+        await write(server, api)
+        await write(server, run, Deregister("api", api.instance.id, crash="exited"))
+    await advance(PAST_GRACE_S)
+
+    rows = await placements(server)
+    assert [(row.state, row.is_crashing) for row in rows] == [("unhealthy", True)] * 2
+    assert kinds(server) == ["ServiceDown", "WorkerDown"]
 
 
 async def test_silent_replica_is_missing_and_never_unrecorded(server: LocalServer) -> None:

@@ -42,7 +42,7 @@ function applicationCard({ name, is_deploying: isDeploying, is_unfinished: isUnf
   return card(title, table(headings, page.map(row), none), pager);
 }
 
-function row({ machine, program, state, version, wanted, replicas, age_ms: ageMs, folder, build }) {
+function row({ machine, program, state, is_crashing: isCrashing, version, wanted, replicas, age_ms: ageMs, folder, build }) {
   const groupText = (group) => {
     const otherVersion = group.version === version ? "" : ` (${group.version})`;
     return `${group.count} ${wordOf(group.state)}${otherVersion}`;
@@ -52,7 +52,7 @@ function row({ machine, program, state, version, wanted, replicas, age_ms: ageMs
     h("strong", program),
     wanted ? `${wanted} × ${version}` : version || "–",
     replicas.map(groupText).join(", ") || "–",
-    h(`span.badge.${TONES[state] ?? "soft"}`, wordOf(state)),
+    h(`span.badge.${TONES[state] ?? "soft"}`, wordOf(isCrashing && state === "unhealthy" ? "crashing" : state)),
     ageMs === null ? "–" : durationText(ageMs / 1000),
     folder || "–",
     build || "–",

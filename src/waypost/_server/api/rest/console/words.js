@@ -46,6 +46,7 @@ const STATES = {
   unrecorded: "未记录",
   deploying: "部署中",
   healthy: "健康",
+  crashing: "反复崩溃",
   unhealthy: "不健康",
   silent: "失联",
   scheduled: "已排期",
