@@ -109,6 +109,7 @@ def read_configuration(
             # The program stores the namespace that the files declare, if they declare one. The
             # caller's default namespace is not stored, and is used only for ``full_name``.
             program = _in_namespace(written_program, own_namespace)
+            program.require_reachable_upstreams(namespace)
             check_constant_options(program)
             full_name = qualified(program.name, namespace).lower()
             _add_once(programs, full_name, program)
@@ -204,6 +205,7 @@ def _pop_namespace(documents: dict[Path, dict[str, Any]]) -> str:
 def _in_namespace(program: FileProgram, namespace: str) -> FileProgram:
     placed = replace(program, namespace=namespace)
     placed.require_plain_name()
+    placed.require_reachable_upstreams(namespace)
     return placed
 
 

@@ -122,6 +122,9 @@ def on_this_machine(
 
     outside = find_outside_addresses(upstream_scope)
     addresses = expand_addresses(upstream_scope)
+    if program.namespace != program.environment:  # The file itself names a namespace.
+        proxied = {key: address for key, address in addresses.items() if key not in outside}
+        program.require_reachable_upstreams(program.namespace, proxied)
     arguments = upstream_arguments(program, addresses, outside)
     if arguments:
         options["upstream"] = *arguments, *options.get("upstream", ())

@@ -23,7 +23,7 @@ from waypost._application.tables import (
     RunTable,
     ServiceTable,
 )
-from waypost._application.upstreams import services_of_upstreams
+from waypost._application.upstreams import refuse_leaving_namespace, services_of_upstreams
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.identity_validation import validate_identity
@@ -112,6 +112,19 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         if self.namespace and "/" in written_name(self.name):
             message = f"The application has the namespace {self.namespace}. Use a name without one."
             raise self.invalid("", message)
+
+    def require_reachable_upstreams(
+        self, namespace: str, addresses: Mapping[str, str] | None = None
+    ) -> None:
+        """Raise ``Invalid`` if an upstream cannot reach its service from a namespace.
+
+        Without ``addresses``, the variables of the upstreams have their defaults.
+        """
+        for key, address in (addresses or _default_addresses(self.table)).items():
+            try:
+                refuse_leaving_namespace(address, namespace)
+            except Invalid as error:
+                raise self.invalid(f"upstreams.{key}", error.message) from None
 
     def identity(self, namespace: str) -> tuple[str, Grants]:
         """Return the name and the grants of the program's identity, or raise ``Invalid``."""
@@ -318,12 +331,15 @@ def _check_calls(table: RunTable) -> None:
         raise Invalid(error.message, field="calls") from None
 
 
-def _default_services(table: RunTable) -> dict[str, list[str]]:
-    """Return the services that each upstream names if its variables have their defaults."""
-    defaults = {
+def _default_addresses(table: RunTable) -> dict[str, str]:
+    return {
         key: variables.with_defaults(str(value), _UNKNOWN) for key, value in table.upstreams.items()
     }
-    services_by_key = services_of_upstreams(defaults)
+
+
+def _default_services(table: RunTable) -> dict[str, list[str]]:
+    """Return the services that each upstream names if its variables have their defaults."""
+    services_by_key = services_of_upstreams(_default_addresses(table))
 
     for key, services in services_by_key.items():
         # In "http://$NAME.waypost", the service would differ between machines, and so would the

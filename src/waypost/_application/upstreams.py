@@ -19,6 +19,7 @@ from typing import Final
 from waypost._protocol.calls.destinations import full_host_of
 from waypost._proxy.outbound.upstreams import services_in, validate_host
 from waypost.errors import Invalid
+from waypost.model._names import written_name
 
 _NAME_WITHOUT_PORT: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?(?P<name>[\w./-]+)")
 """Matches a service or a host with an optional scheme, as in "orders" or "tcp://db.waypost"."""
@@ -60,6 +61,25 @@ def services_of_upstreams(upstreams: Mapping[str, str]) -> dict[str, list[str]]:
         except Invalid as error:
             raise Invalid(error.message, field=f"upstreams.{key}") from None
     return services
+
+
+def refuse_leaving_namespace(address: str, namespace: str) -> None:
+    """Raise ``Invalid`` if an upstream in a namespace names a service without one, as in "/mail".
+
+    The proxy knows a service by its host, and no host stands for such a service.
+    """
+    match = _NAME_WITHOUT_PORT.fullmatch(address.strip().lower())
+    if not namespace or match is None or not match["name"].startswith("/"):
+        return
+
+    name = match["name"].lstrip("/").removesuffix(".waypost").removesuffix(".service")
+    if "/" not in written_name(name):
+        raise Invalid(
+            f"An upstream cannot lead from the namespace {namespace} to /{name}, which has none. "
+            f"For {namespace}/{name}, remove the slash. Otherwise, move that service into a "
+            f"namespace, and name it as in shared/{name}.",
+            field="upstream",
+        )
 
 
 def names_a_service(text: str) -> bool:

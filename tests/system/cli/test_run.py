@@ -119,6 +119,27 @@ def test_python_without_waypost_warns_once_and_is_registered(
         assert process.stop().err.count("cannot load Waypost") == 1
 
 
+def test_python_that_uses_only_upstreams_needs_no_waypost(
+    cli: Cli, server: str, tmp_path: Path
+) -> None:
+    venv.create(tmp_path / "empty", symlinks=True)
+    python = str(tmp_path / "empty/bin/python")
+    # The sitecustomize comes first, and PYTHONPATH may also include Waypost.
+    command = "sh", "-c", f'PYTHONPATH="${{PYTHONPATH%%:*}}" {python} -c pass'
+
+    def errors(*flags: str) -> str:
+        return cli.spawn("run", *flags, "--", *command, server=server).err
+
+    assert "cannot load Waypost" in errors()
+    assert "cannot load Waypost" not in errors("--upstream", f"orders:{free_port()}")
+
+
+def test_upstream_cannot_leave_the_namespace_of_a_flag(cli: Cli, server: str) -> None:
+    flags = "--namespace", "shop", "--upstream", f"/mail:{free_port()}"
+
+    assert "remove the slash" in cli.spawn("run", *flags, "--", "true", server=server).err
+
+
 def test_wrapper_passes_on_descriptors_and_listen_pid(cli: Cli, server: str) -> None:
     program = "sh", "-c", "[ $LISTEN_PID = $$ ] && echo passed >&3"
     line = shlex.join([sys.executable, "-m", "waypost", "run", "activated", "--", *program])

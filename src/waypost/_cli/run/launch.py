@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from waypost._application.upstreams import refuse_leaving_namespace
 from waypost._cli.options import is_given
 from waypost._cli.proxy import announcement
 from waypost._client.settings.extras import require_proxy
@@ -52,6 +53,8 @@ _NO_SERVICE: Final = " "
 
 It is not empty, because ``waypost.pth`` takes an empty value for a process outside ``waypost run``.
 """
+_OPTIONAL_VARIABLE: Final = "_WAYPOST_OPTIONAL"
+"""Tells our ``sitecustomize`` that the program's own Python does not need Waypost."""
 
 
 class Launch(NamedTuple):
@@ -134,6 +137,8 @@ def prepare_launch(
         variables: The variables from the options and from the file.
         upstream_arguments: The values of ``--upstream``.
     """
+    _refuse_leaving_namespace(upstream_arguments, program, os.environ | variables)
+
     # Open the upstreams first, because a file's 'env' and 'command' may refer to their addresses.
     upstreams, local_addresses = _open_upstreams(upstream_arguments, os.environ | variables)
     env = variables | local_addresses
@@ -146,9 +151,26 @@ def prepare_launch(
         command = program.expanded_command(os.environ | env)
         directory = program.directory
 
+    # A file lists the services that a program calls by name. Flags show only its upstreams.
+    calls_by_name = not upstreams if program is None else bool(program.table.calls)
+    env[_OPTIONAL_VARIABLE] = "" if calls_by_name else "1"
+
     if upstreams:
         env |= loopback_exemptions(os.environ | env)
     return Launch(command, env, directory, upstreams)
+
+
+def _refuse_leaving_namespace(
+    arguments: Sequence[str], program: "LocalProgram | None", environment: Mapping[str, str]
+) -> None:
+    """Check the upstreams against a namespace that comes from a flag or a variable."""
+    namespace = environment.get(NAMESPACE_VARIABLE, "")
+    # In an environment such as staging, /mail stands for the environment's own service.
+    is_counterpart = program is not None and program.namespace == program.environment != ""
+    if namespace not in ("", NO_NAMESPACE) and not is_counterpart:
+        for text in arguments:
+            address = text.rpartition(":")[0] if ":" in text else environment.get(text, "")
+            refuse_leaving_namespace(address, namespace)
 
 
 def _open_upstreams(

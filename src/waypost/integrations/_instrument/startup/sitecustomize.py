@@ -33,6 +33,9 @@ def _instrument():
 
         instrument_program()
     except Exception as error:
+        is_absent = getattr(error, "name", "") == "waypost"
+        if is_absent and os.environ.get("_WAYPOST_OPTIONAL"):
+            return  # The program calls no service by name.
         if os.environ.get("_WAYPOST_WARNED") != sys.executable:
             os.environ["_WAYPOST_WARNED"] = sys.executable  # Workers do not repeat the warning.
             sys.stderr.write(
