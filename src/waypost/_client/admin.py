@@ -147,6 +147,13 @@ async def read_status(server: str) -> tuple[wire.NodeStatus, Address]:
         connection.abort("request completed")
 
 
+async def read_members(server: str) -> tuple[str, ...]:
+    """Return the addresses at which clients can reach the nodes."""
+    connection = await _reach(server)
+    connection.abort("request completed")
+    return tuple(connection.welcome.members)
+
+
 async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterator[bytes]:
     """Download a snapshot file from the first reachable node, and yield it in chunks."""
     connection = await _reach(server)

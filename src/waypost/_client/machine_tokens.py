@@ -6,9 +6,12 @@ The argument ``server`` is always a connection string, which also identifies the
 """
 
 import secrets
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from waypost._client.admin import read_whoami, request_access
+from waypost._client.link.node_search import parse_node_addresses
+from waypost._protocol.access.addresses import ADDRESSES_MAX
 from waypost._protocol.access.connection_string import connection_text, parse_connection_string
 from waypost._protocol.access.credentials import SECRET_BYTES
 from waypost._protocol.access.identities import sha256_of, token_of
@@ -61,6 +64,22 @@ async def renewed(server: str, identity: str, stored: str) -> str:
             "cluster status', and try again."
         ) from None
     return _connection_string(token, server, state) if state.outcome else ""
+
+
+def with_members(server: str, members: Sequence[str]) -> str:
+    """Return a connection string that also names the current members of its registry.
+
+    A machine's own token names the nodes of the day on which it was made. Without a fingerprint,
+    the string stays as it is, because nothing would prove that the members belong to its registry.
+    """
+    registry = parse_connection_string(server)
+    if not (members and registry.token and registry.fingerprint):
+        return server
+
+    current = parse_node_addresses(members)
+    # The given addresses may be the only ones that this machine can reach, so they stay first.
+    addresses = list(dict.fromkeys([*registry.addresses, *current]))[:ADDRESSES_MAX]
+    return connection_text(registry.token, addresses, registry.fingerprint, registry.namespace)
 
 
 class DeployRights(NamedTuple):
