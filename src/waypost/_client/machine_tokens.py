@@ -72,8 +72,11 @@ def with_members(server: str, members: Sequence[str]) -> str:
     A machine's own token names the nodes of the day on which it was made. Without a fingerprint,
     the string stays as it is, because nothing would prove that the members belong to its registry.
     """
+    if not members:
+        return server
+
     registry = parse_connection_string(server)
-    if not (members and registry.token and registry.fingerprint):
+    if not (registry.token and registry.fingerprint):
         return server
 
     current = parse_node_addresses(members)

@@ -205,6 +205,8 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """A secret that only machines with a registry node know. The deploy trusts those machines."""
     nodes: int = 0
     """The number of the registry's members."""
+    members: tuple[_Text, ...] = ()
+    """The addresses of the registry's members, if this machine has a node."""
     time_ms: int = 0
     """The machine's Unix time."""
     record_copy: ApplicationRecord | None = msgspec.field(default=None, name="copy")

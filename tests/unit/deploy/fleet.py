@@ -90,6 +90,9 @@ class Registry:
         self._receive("clear", anyway)
         self.tokens.clear()
 
+    async def members(self) -> tuple[str, ...]:
+        return ()
+
     async def count_nodes(self) -> int:
         return self.nodes
 

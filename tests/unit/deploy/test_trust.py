@@ -141,7 +141,7 @@ def _lie(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, **fields: object) -> Non
     honest_survey = Machine.survey
     honest_begin = Machine.begin
 
-    def survey(machine: Machine) -> Survey:
+    def survey(machine: Machine, _members: tuple[str, ...] = ()) -> Survey:
         truth = honest_survey(machine)
         return replace(truth, **fields) if fleet.current is fleet.m2 else truth
 

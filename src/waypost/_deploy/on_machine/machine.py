@@ -100,13 +100,16 @@ class Machine:
         self._lock = ApplicationLock(self._root, self._release.source)
         self._lock.acquire(description, self._name)
 
-    def survey(self) -> Survey:
-        """Check and describe the machine, and find out how it can access the registry."""
+    def survey(self, members: tuple[str, ...] = ()) -> Survey:
+        """Check and describe the machine, and find out how it can access the registry.
+
+        ``members`` has the addresses from the lead's survey, for a machine without a node.
+        """
         release = self._release
         installation = self._installation
         inheritance = installation.inheritance()
         installation.check()
-        self._server = self._find_server()
+        self._server = self._find_server(members)
         access = self._check_access()
 
         survey = Survey(
@@ -141,6 +144,7 @@ class Machine:
             version_key=self._version_key,
             node_proof=self._registry.secret_for(_NODE_PROOF_PURPOSE),
             nodes=asyncio.run(self._registry.count_nodes()),
+            members=asyncio.run(self._registry.members()),
             time_ms=time.time_ns() // 1_000_000,
             record_copy=installation.state.record_copy(),
         )
@@ -345,7 +349,7 @@ class Machine:
         """Return the identities of the programs that the release places on this machine."""
         return [self._release.identities[name] for name in self._release.programs]
 
-    def _find_server(self) -> str:
+    def _find_server(self, members: tuple[str, ...]) -> str:
         """Return the connection string for the registry, or "" if this machine needs none."""
         if node_server := find_operator_connection_string():
             return node_server
@@ -355,7 +359,7 @@ class Machine:
             return ""
 
         self._check_token_file(needed)
-        return f"@{TOKEN_FILE}"
+        return machine_tokens.with_members(f"@{TOKEN_FILE}", members)
 
     def _check_access(self) -> _Access:
         """Return this machine's access to the registry, or raise an error if it lacks a grant."""

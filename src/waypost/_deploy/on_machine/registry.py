@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 import waypost
 from waypost._application import differences
-from waypost._client.admin import read_application, read_status, write_application
+from waypost._client.admin import read_application, read_members, read_status, write_application
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
@@ -120,6 +120,9 @@ class DeployRegistry:
     async def count_nodes(self) -> int:
         status = (await read_status(self._server))[0]
         return len(status.members)
+
+    async def members(self) -> tuple[str, ...]:
+        return await read_members(self._server)
 
     def secret_for(self, purpose: str) -> str:
         """Return a secret that every machine with a node can compute by itself."""

@@ -103,9 +103,9 @@ def survey_fleet(
         for name in sorted(by_name):
             by_name[name].lock(holder)
 
-    surveys = {name: machine.survey() for name, machine in by_name.items()}
-    lead_name = next(iter(surveys))
-    lead = surveys[lead_name]
+    lead_name, *other_names = by_name
+    lead = by_name[lead_name].survey()
+    surveys = {lead_name: lead} | {name: by_name[name].survey(lead.members) for name in other_names}
     # Only a machine with a node knows ``version_key``, the secret for the hashes in versions.
     lead_has_node = bool(lead.version_key)
     if not lead_has_node:

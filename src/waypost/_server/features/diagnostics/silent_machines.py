@@ -34,7 +34,7 @@ class SilentMachines:
     def __init__(
         self,
         placements: Sequence[Placed] = (),
-        is_only_reduced: Callable[[Placed, set[str]], bool] = lambda *_: False,
+        is_only_reduced: Callable[[Placed, set[str]], bool] = lambda _placed, _machines: False,
     ) -> None:
         """Find the silent machines.
 
