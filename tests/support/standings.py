@@ -18,9 +18,9 @@ def confirmation(deploy: int = 1, version: str = "r1") -> Confirmation:
     return Confirmation(source="shop", program="db", machine="m1", version=version, deploy=deploy)
 
 
-def confirm(path: Path, deploy: int) -> None:
+def confirm(path: Path, deploy: int, **changes: str) -> None:
     """Replace a confirmation as a later build would, which may add fields."""
-    content = msgspec.to_builtins(confirmation(deploy)) | {"unknown": 1}
+    content = msgspec.to_builtins(confirmation(deploy)) | changes | {"unknown": 1}
     temporary = path.with_suffix(".new")
     temporary.write_bytes(msgspec.json.encode(content))
     temporary.replace(path)

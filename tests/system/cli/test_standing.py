@@ -12,6 +12,7 @@ from tests.support.processes import Cli, Process
 from tests.support.secured import connection_string_for
 from tests.support.standings import confirm, put_record, record_on
 from waypost._server.app import Server
+from waypost._server.catalog.runs import split_runs
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only systemd confirms programs.")
 
@@ -116,3 +117,14 @@ def test_running_job_finishes(cli: Cli, server: Server) -> None:
 
         job.write_line("done")
         assert job.wait().code == 0
+
+
+def test_renamed_host_records_runs_under_its_confirmed_name(cli: Cli, server: Server) -> None:
+    cli.run("apply", str(cli.directory / "a.toml"), server=connection_string_for(server))
+    confirm(cli.directory / "confirmation.json", 1, machine="former-name")
+    with start(cli, server, "backup") as job:
+        job.write_line("done")
+        assert job.wait().code == 0
+
+    _, ended = split_runs(server.node.catalog, "backup")
+    assert [run.host for run in ended] == ["former-name"]

@@ -470,6 +470,23 @@ def leave_out_a_machine(lab: Lab) -> Iterator[NodeProcess]:
     place("m1", 3)
 
 
+@causes("MountLost", "error")
+def run_without_a_volume(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single()
+    write = write_application(node.address, record_on("m1", 1), 0, ())
+    with ThreadPoolExecutor() as pool:  # The browser's event loop runs in this thread.
+        pool.submit(asyncio.run, write).result()
+
+    file = lab.folder / "programs.toml"
+    file.write_text('[workers.db]\ncommand = "sleep 600"\nvolumes = ["storage"]')
+    confirmation = lab.folder / "confirmation.json"
+    confirm(confirmation, 1)
+
+    command = sys.executable, "-m", "waypost", "run", "--file", file, "--confirmation", confirmation
+    with Process([*command, "db", "--server", node.address]):
+        yield node
+
+
 @causes("CallsFailing", "error")
 def fail_all_calls(lab: Lab) -> Iterator[NodeProcess]:
     node, is_repaired = lab.single(), threading.Event()

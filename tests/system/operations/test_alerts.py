@@ -23,7 +23,13 @@ SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}, "LeasesExpiring": {"ServiceDe
 WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"}
 WITH_OWN_METRIC |= {"WorkerDown", "WorkerDegraded", "JobFailed", "JobOverdue"}
 """The kinds whose alerts do not select a metric by its label ``kind``."""
-NOT_ABOUT_THE_CLUSTER = {*WITH_OWN_METRIC, "LoginFailing", "MtlsUnconfirmed", "MtlsNotEnforced"}
+NOT_ABOUT_THE_CLUSTER = {
+    "MountLost",
+    *WITH_OWN_METRIC,
+    "LoginFailing",
+    "MtlsUnconfirmed",
+    "MtlsNotEnforced",
+}
 """The errors that the web console shows without its banner."""
 RATINGS = {"critical": "bad", "error": "bad", "warning": "poor"}
 

@@ -14,10 +14,17 @@ from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Node, Program
 from tests.virtual.world import inside
 from waypost._client.admin import request_access
+from waypost._client.core import ClientCore
+from waypost._client.link import own_node
+from waypost._client.link.remembered_members import known_addresses
+from waypost._client.settings.options import connect_options
+from waypost._protocol.access.addresses import parse_addresses
+from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._supervisor import child
+from waypost._supervisor import child, standing
 from waypost._supervisor.standing import START_WAIT_S, StandingGuard, may_start
+from waypost.model import Instance
 
 pytestmark = pytest.mark.virtual_time
 
@@ -42,7 +49,7 @@ class Unit(Program):
 
         self.events.append("start")
         self.ended = asyncio.create_task(stop.wait())
-        guard = StandingGuard(self.path, server, STOP_S)
+        self.guard = guard = StandingGuard(self.path, server, STOP_S)
         program = cast("child.Program", self)
         self.send_signal = guard.watch(program, lambda _: self.events.append("stop"))
         await self.ended
@@ -94,6 +101,56 @@ async def test_stale_own_node_does_not_start_a_program(deployment: Deployment, u
 
     await advance(60)
     assert unit.events == []
+
+
+async def test_running_program_asks_the_members_that_its_clients_learn(
+    deployment: Deployment, unit: Unit
+) -> None:
+    first = deployment.followers[0]
+    others = [node for node in deployment.nodes if node is not first]
+    unit.nodes = [first]
+    await unit.run()
+
+    client = ClientCore(connect_options(deployment.operator_at(first), cache_dir=None))
+    await client.channel.connected()
+    await client.close()
+
+    with deployment.killed(first):
+        place("m2", 2, others)
+        await advance(15)
+        assert unit.events == ["start", "stop"]
+
+
+async def test_client_restarts_without_the_node_that_it_was_given(
+    deployment: Deployment, unit: Unit
+) -> None:
+    first = deployment.followers[0]
+    options = connect_options(deployment.operator_at(first), cache_dir=None)
+
+    async def connected_node() -> str:
+        client = ClientCore(options)
+        try:
+            return str((await client.channel.connected()).address)
+        finally:
+            await client.close()
+
+    assert await connected_node() == first.address
+    with deployment.killed(first):
+        assert await connected_node() != first.address
+
+
+async def test_start_learns_the_members_from_its_own_node(
+    deployment: Deployment, unit: Unit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    gone, own = deployment.followers
+    server = deployment.operator_at(gone)
+    monkeypatch.setattr(own_node, "own_node_addresses", lambda _: parse_addresses(own.address))
+
+    with deployment.killed(gone):
+        await own_node.learn_from_own_node(server)
+
+    known = known_addresses(parse_connection_string(server))
+    assert set(map(str, known)) == {node.address for node in deployment.nodes}
 
 
 async def test_program_starts_late_without_a_quorum(deployment: Deployment, unit: Unit) -> None:
@@ -251,3 +308,71 @@ async def test_verdict_outlasts_a_restart_during_an_outage(
         confirm(unit.path, 3)
         await advance(START_WAIT_S + 2)
         assert unit.events == ["start", "stop", "start"]
+
+
+def become(monkeypatch: pytest.MonkeyPatch, name: str, machine_id: str) -> None:
+    monkeypatch.setattr(standing, "_own_name", lambda: name)
+    monkeypatch.setattr(standing, "machine_id", lambda: machine_id)
+
+
+@pytest.mark.parametrize(
+    ("name", "machine_id", "confirmed_id"),
+    [("m2", "a", "a"), ("m1", "b", "a"), ("m2", "", "a"), ("m2", "b", "")],
+)
+async def test_one_difference_stops_nothing(
+    unit: Unit, monkeypatch: pytest.MonkeyPatch, name: str, machine_id: str, confirmed_id: str
+) -> None:
+    become(monkeypatch, name, machine_id)
+    confirm(unit.path, 1, machine_id=confirmed_id)
+    assert await asyncio.wait_for(may_start(unit.path, "", is_job=True), 2 * START_WAIT_S)
+
+
+async def test_copy_waits_for_a_deploy_and_skips_its_jobs(
+    deployment: Deployment, unit: Unit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    become(monkeypatch, "m2", "b")
+    confirm(unit.path, 1, machine_id="a")
+    assert not await may_start(unit.path, "", is_job=True)
+
+    with deployment.cut_off(unit):
+        unit.launch()
+        await advance(20)
+    assert unit.events == []
+
+    confirm(unit.path, 2, machine="m2", machine_id="b")
+    await advance(2)
+    assert unit.events == ["start"]
+
+
+@pytest.mark.parametrize(("name", "machine_id"), [("m2", "a"), ("m1", "b")])
+async def test_copy_that_has_seen_the_original_stays_off(
+    unit: Unit, monkeypatch: pytest.MonkeyPatch, name: str, machine_id: str
+) -> None:
+    become(monkeypatch, name, machine_id)
+    confirm(unit.path, 1, machine_id="a")
+    await unit.run()
+    with inside(unit.process):
+        unit.guard.note_original(Instance(service="db", id="i", host="10.0.0.9", port=80))
+    await wait_until(lambda: "stop" in unit.events)
+
+    unit.process.kill()
+    unit.launch()
+    await advance(20)
+    assert unit.events == ["start", "stop"]
+
+    confirm(unit.path, 2, machine=name, machine_id=machine_id)
+    await advance(2)
+    assert unit.events == ["start", "stop", "start"]
+
+
+async def test_confirmed_machine_never_takes_itself_for_a_copy(
+    unit: Unit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    become(monkeypatch, "m1", "a")
+    confirm(unit.path, 1, machine_id="a")
+    await unit.run()
+    with inside(unit.process):
+        unit.guard.note_original(Instance(service="db", id="i", host="10.0.0.9", port=80))
+
+    await advance(10)
+    assert unit.events == ["start"]

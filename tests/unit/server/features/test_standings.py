@@ -84,3 +84,43 @@ async def test_token_selects_only_the_account(server: LocalServer) -> None:
         assert client.usage is not None
         assert client.usage.account == "db"
         assert tracker.clients.select(lambda *_: True) == []
+
+
+async def report_loss(server: LocalServer, token: str, *paths: str, version: str = "r1") -> None:
+    request = StandingRequest(confirmation(version=version), token=token, lost_paths=paths)
+    async with connected(server) as peer:
+        await peer.receive(wire.PIECE, peer.request(wire.STANDING, request))
+
+
+def losses(server: LocalServer) -> list[str]:
+    problems = server.node.problems.current()
+    return [problem.message for problem in problems if problem.kind == "MountLost"]
+
+
+async def test_lost_path_counts_only_from_the_placed_program(server: LocalServer) -> None:
+    token = await allow(server, "db")
+    await report_loss(server, token, "storage")
+    assert not losses(server)
+
+    put_record(record_on("m1", 3), server)
+    await report_loss(server, token, "storage", version="r0")
+    for other_token in "", "unknown", await allow(server, "api"):
+        await report_loss(server, other_token, "storage")
+    assert not losses(server)
+
+    await report_loss(server, token, "storage")
+    assert "db on m1 has lost storage" in losses(server)[0]
+
+
+async def test_lost_path_outlasts_an_intact_replica_but_not_its_reports(
+    server: LocalServer,
+) -> None:
+    token = await allow(server, "db")
+    put_record(record_on("m1", 3), server)
+    await report_loss(server, token, "storage")
+
+    await asyncio.sleep(3)
+    await report_loss(server, token)
+    assert losses(server)
+    await asyncio.sleep(2)
+    assert not losses(server)
