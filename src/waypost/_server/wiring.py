@@ -140,7 +140,7 @@ def _build_diagnostics(
     node = registry.node
     missing = MissingServices(node, registry.unfiltered, traffic)
     states = ServiceStates(node, missing, traffic, faults)
-    monitor = Monitor(node, missing, traffic, survey, states, standings)
+    monitor = Monitor(node, missing, traffic, survey, states, standings.has_lost_paths)
 
     disk = DiskSpace(node)
     reports = NodeReports(node, node.peers, disk, backup_schedule)

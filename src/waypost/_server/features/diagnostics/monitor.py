@@ -17,13 +17,13 @@ from waypost._os.open_files import files_max
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.agents.survey import AgentSurvey
 from waypost._server.features.diagnostics.missing import MissingServices
+from waypost._server.features.diagnostics.placement_comparison import HasLostPaths
 from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.service_scan import ServiceScan
 from waypost._server.features.diagnostics.states import ServiceStates
-from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import scheduler
@@ -97,7 +97,7 @@ class Monitor:
         traffic: Traffic,
         rollouts: RolloutSurvey,
         states: ServiceStates,
-        standings: Standings,
+        has_lost_paths: HasLostPaths,
     ) -> None:
         self._node = node
         self._missing = missing
@@ -106,7 +106,7 @@ class Monitor:
         self.services = ServiceProblems(node, traffic)
         self.programs = ProgramStates(node)
         self.placements = PlacementStates(
-            node, states.losses, standings, self.services, self.programs
+            node, states.losses, has_lost_paths, self.services, self.programs
         )
         self._rollouts = rollouts
 

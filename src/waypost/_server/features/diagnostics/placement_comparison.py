@@ -9,6 +9,7 @@ has lost contact with it, and is otherwise *heard*.
 """
 
 from collections import Counter
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Final, NamedTuple
 
@@ -35,9 +36,10 @@ from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.diagnostics.crash_loops import worker_loops
 from waypost._server.features.diagnostics.losses import Losses
-from waypost._server.features.standings import Standings
 from waypost._server.runtime.chunking import Steps
 
+HasLostPaths = Callable[[str, str, str], bool]
+"""Takes an application, a machine and a program. Returns True if a replica has lost a mount."""
 _NOWHERE: Final = Placement(version="", folder="", replicas=0, build="", deploy=0)
 """The placement of a program on a machine where it should not run."""
 _TABLES: Final[dict[str, EntryKind]] = {"service": "services", "worker": "workers", "job": "jobs"}
@@ -72,13 +74,13 @@ class Comparison:
         self,
         catalog: Catalog,
         losses: Losses,
-        standings: Standings,
+        has_lost_paths: HasLostPaths,
         stored: StoredApplication,
         now_ms: int,
     ) -> None:
         self._catalog = catalog
         self._service_crashes = losses
-        self._standings = standings
+        self._has_lost_paths = has_lost_paths
         self._record = stored.record
         self._written_ms = stored.written_ms
         self._now_ms = now_ms
@@ -167,9 +169,7 @@ class Comparison:
             state = "unrecorded"
         elif difference.is_being_replaced:
             state = "deploying"
-        elif is_crashing or (
-            replicas and self._standings.has_lost_paths(self._record.source, machine, name)
-        ):
+        elif is_crashing or (replicas and self._has_lost_paths(self._record.source, machine, name)):
             state = "unhealthy"
         elif replicas:
             state = _summary_of(groups)

@@ -20,12 +20,11 @@ from waypost._protocol.native.applications import environment_of, machine_of_ins
 from waypost._protocol.native.placements import ApplicationHealth, ApplicationList
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.losses import Losses
-from waypost._server.features.diagnostics.placement_comparison import Comparison
+from waypost._server.features.diagnostics.placement_comparison import Comparison, HasLostPaths
 from waypost._server.features.diagnostics.program_rules import STEADY_MS
 from waypost._server.features.diagnostics.programs import GRACE_NS, ProgramStates
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.silent_machines import Placed, SilentMachines
-from waypost._server.features.standings import Standings
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
@@ -66,12 +65,12 @@ class PlacementStates:
         self,
         node: Node,
         losses: Losses,
-        standings: Standings,
+        has_lost_paths: HasLostPaths,
         services: ServiceProblems,
         programs: ProgramStates,
     ) -> None:
         self._node = node
-        self._standings = standings
+        self._has_lost_paths = has_lost_paths
         self._losses = losses
         self._services = services
         self._programs = programs
@@ -90,7 +89,7 @@ class PlacementStates:
 
         for _, stored in sorted(catalog.applications.items()):
             now_ms = self._node.writes.cluster_ms(self._node.clock())
-            comparison = Comparison(catalog, self._losses, self._standings, stored, now_ms)
+            comparison = Comparison(catalog, self._losses, self._has_lost_paths, stored, now_ms)
             application = yield from comparison.application()
 
             is_active = bool(application.placements) or application.is_deploying
