@@ -46,8 +46,9 @@ def expect_log(machine: Machine, text: str) -> None:
 
 def database_hosts(node: Machine) -> list[str]:
     result = node.attempt("waypost resolve db --json")
-    instances = json.loads(result.out)["instances"] if result.code == 0 else []
-    return [instance["host"] for instance in instances]
+    if result.code != 0:
+        return []
+    return [instance["host"] for instance in json.loads(result.out)["instances"]]
 
 
 def test_no_copy_takes_the_place_of_a_live_database(tmp_path: Path) -> None:
