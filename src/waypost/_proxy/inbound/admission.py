@@ -155,6 +155,11 @@ class Authorizer:
                     await self._next_poll.wait()
             self._have_waited.add(key)
 
+    def await_enforcement(self) -> None:
+        """Do not log that the service is not enforced at first, because that is about to change."""
+        if self._logged_is_enforced is None:
+            self._logged_is_enforced = False
+
     def poll_now(self) -> None:
         self._is_due.set()
 

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
+from tests.support.applications import shop
 from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import (
@@ -21,7 +22,7 @@ from tests.support.secured import (
     subject,
 )
 from tests.support.waiting import wait_until
-from waypost._client.admin import request_configuration, request_protection
+from waypost._client.admin import request_configuration, request_protection, write_application
 from waypost._protocol.access import mutual_tls
 from waypost._protocol.access.certificates import generate_key, signing_request
 from waypost._protocol.access.identities import Grants
@@ -343,6 +344,19 @@ async def test_unapplied_file_is_a_problem_after_the_rolling_update(server: Loca
     assert "Anyone can call orders" in await begins_after_a_minute(server, "MtlsNotEnforced")
     await state(server, True)
     await wait_until(lambda: not problem(server, "MtlsNotEnforced"))
+
+
+async def test_service_is_not_reported_while_its_deploy_runs(server: LocalServer) -> None:
+    admin = connection_string_for(server)
+    declarations = Apply("shop", services={"orders": DeclaredService()})
+    await request_configuration(admin, ConfigurationRequest("apply", declarations))
+    await write_application(admin, shop(is_deploying=True, stop_ms=600_000), 0, ())
+    await report(server, await allow(server, "orders"), expects_enforcement=True)
+    await asyncio.sleep(120)
+    assert not problem(server, "MtlsNotEnforced")
+
+    await write_application(admin, shop(deploy=2), 1, ())
+    assert "Anyone can call orders" in await begins_after_a_minute(server, "MtlsNotEnforced")
 
 
 async def test_enforcement_waits_for_a_first_report(server: LocalServer) -> None:
