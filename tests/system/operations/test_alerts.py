@@ -177,6 +177,25 @@ def test_state_of_a_service_raises_its_alert(
     assert fire_exactly({name: str(value) for name, value in series.items()}, tmp_path, expected)
 
 
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [("degraded", ["ReplicaMissing"]), ("down", ["ReplicaMissing", "ServiceDown", "WorkerDown"])],
+)
+def test_lost_machine_silences_only_warnings(
+    state: str, expected: list[str], tmp_path: Path
+) -> None:
+    node = 'job="waypost",instance="a"'
+    names = (
+        f'waypost_problems{{{node},kind="ReplicaMissing"}}',
+        f'waypost_service_state{{{node},service="api",state="{state}"}}',
+        f'waypost_program_state{{{node},program="mail",state="{state}"}}',
+        f'waypost_degraded_by_machine{{{node},service="api"}}',
+        f'waypost_degraded_by_machine{{{node},service="mail"}}',
+    )
+
+    assert fire_exactly(dict.fromkeys(names, "1"), tmp_path, expected)
+
+
 def test_rollout_alerts_fire_once_for_all_nodes_and_end(tmp_path: Path) -> None:
     series = {'waypost_hears_majority{job="waypost",instance="c"}': "0x30"}
     kinds = ["RolloutRolledBack", "RolloutPaused", "RolloutStuck", "InstancesUnused"]

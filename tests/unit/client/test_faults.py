@@ -80,13 +80,17 @@ else:
 """
 
 
-def fail(*_: object) -> None:
+def fail(*_: object, **__: object) -> None:
     raise RuntimeError("injected")
 
 
 def fail_once(monkeypatch: pytest.MonkeyPatch, owner: object, name: str) -> None:
     first, original = [fail], getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda *args: (first.pop() if first else original)(*args))  # noqa: PLW0108
+
+    def call(*args: object, **options: object) -> object:
+        return (first.pop() if first else original)(*args, **options)
+
+    monkeypatch.setattr(owner, name, call)
 
 
 @pytest.fixture
