@@ -12,9 +12,11 @@ gate_packages=(
   make=make
   node=nodejs            # a program that is not Python
   npm=npm                # the console's linter, and the Node clients of the full run
+  /usr/sbin/needrestart=needrestart # an ordinary server, like sudo
   prometheus=prometheus  # discovery and alerts
   /usr/sbin/sshd=openssh-server # the machines of 'waypost deploy', like the next two
   ssh=openssh-client
+  sudo=sudo
   systemd-analyze=systemd
 )
 
@@ -58,6 +60,7 @@ install_missing() {
   if ((${#missing[@]})); then
     echo "Installing ${missing[*]}"
     apt-get update -qq
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+    # needrestart must not restart the services of the machine that runs the tests.
+    NEEDRESTART_SUSPEND=1 DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
   fi
 }

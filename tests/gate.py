@@ -91,6 +91,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     f"{_ON_SYSTEMD}test_two_machines.py": (),
     f"{_ON_SYSTEMD}test_upgrade.py": (),
     f"{_ON_SYSTEMD}test_accidents.py": (),
+    f"{_ON_SYSTEMD}test_ordinary_server.py": (),
     # The local proxy
     "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call",),
     "system/cli/test_failing_calls.py": (),

@@ -10,5 +10,5 @@ reads the queue of a model server for ``model_server``. ``mtls``, ``mtls_address
 
 For a worker or a job, ``records`` reports the start and the end to the registry, and ``job_times``
 knows when a job should have ended. ``standing`` stops a deployed program that a later deploy has
-superseded, or whose machine is a copy. It also reports the paths that ``mounts`` finds to be lost.
+superseded, or whose machine is a copy. It also reports the mounts that the program has lost.
 """

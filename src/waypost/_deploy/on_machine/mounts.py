@@ -12,10 +12,9 @@ from waypost._deploy import systemd_host as host
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.on_machine.volumes import create_mount_point
 from waypost._deploy.systemctl import states_of, systemctl
+from waypost._os.mounts import mount_points
 
 _BINDING: Final = re.compile(r"^Bind(ReadOnly)?Paths=([^:\n]+):(.+)$", re.MULTILINE)
-_MOUNT_POINT: Final = 4
-"""The index of that field in a line of /proc/PID/mountinfo."""
 
 
 class _Mount(NamedTuple):
@@ -58,14 +57,15 @@ def repair(root: Path, unit_file: Path, accepted: AcceptedVersion) -> Repair:
 
 
 def _lost_mounts(process: Path, unit_file: Path) -> list[_Mount]:
-    lines = (process / "mountinfo").read_text(errors="replace").splitlines()
-    mounted = {line.split()[_MOUNT_POINT] for line in lines}
+    mounted = mount_points(process / "mountinfo")
 
     lost = list[_Mount]()
     for read_only, source, target in _BINDING.findall(unit_file.read_text()):
         path = Path(target)
-        is_deleted_file = bool(read_only) and not path.exists()
-        if str(path.resolve()) not in mounted and not is_deleted_file:
+        point = str(path.resolve())
+        # A deleted file stays readable, but nothing can be written into a deleted folder.
+        is_lost = (path.exists() and point not in mounted) if read_only else not mounted.get(point)
+        if is_lost:
             lost.append(_Mount(source, path, is_writable=not read_only))
     return lost
 

@@ -94,6 +94,15 @@ def test_folder_that_is_copied_anew_restarts_only_what_has_no_data(machine: Mach
     assert main_pid(machine, "db") == pid
 
 
+def test_restored_volume_is_mounted_again(machine: Machine) -> None:
+    volume = "/var/lib/waypost-volumes/shop/public+uploads"
+    machine.run(f"cp -a {volume} /srv/backup; rm -r {volume}; cp -a /srv/backup {volume}")
+
+    machine.run(f"waypost deploy {FOLDER}")
+
+    assert inside(machine, "gateway", "cat public/uploads/file") == "photo"
+
+
 def test_renamed_host_keeps_its_programs(machine: Machine) -> None:
     pid = main_pid(machine, "db")
     healthy = {("shop1", "db"): "healthy", ("shop1", "gateway"): "healthy"}

@@ -21,20 +21,17 @@ def lost_paths(folder: Path, paths: Sequence[str]) -> tuple[str, ...]:
         return ()
 
     try:
-        mounted = _mount_points(_MOUNT_TABLE.read_bytes())
+        is_usable = mount_points(_MOUNT_TABLE)
     except OSError:
         return ()
-    return tuple(path for path in paths if os.path.realpath(folder / path) not in mounted)
+    return tuple(path for path in paths if not is_usable.get(os.path.realpath(folder / path)))
 
 
-def _mount_points(table: bytes) -> set[str]:
-    """Return the mount points whose uppermost mount shows a folder that still exists."""
-    points = set[str]()
-    for line in table.splitlines():
+def mount_points(table: Path) -> dict[str, bool]:
+    """Read a process's mountinfo, and return whether the source of each mount still exists."""
+    points = dict[str, bool]()
+    for line in table.read_bytes().splitlines():  # The uppermost mount at a point comes last.
         _, _, _, source, escaped, *_ = line.split(b" ")
         point = os.fsdecode(_ESCAPE.sub(lambda code: bytes([int(code[1], 8)]), escaped))
-        if source.endswith(b"//deleted"):
-            points.discard(point)
-        else:
-            points.add(point)
+        points[point] = not source.endswith(b"//deleted")
     return points
