@@ -140,6 +140,7 @@ def _build_diagnostics(
     node = registry.node
     missing = MissingServices(node, registry.unfiltered, traffic)
     states = ServiceStates(node, missing, traffic, faults)
+    standings.on_failed_start.append(states.losses.failed_starts.add)
     monitor = Monitor(node, missing, traffic, survey, states, standings.has_lost_paths)
 
     disk = DiskSpace(node)

@@ -44,6 +44,7 @@ from waypost._protocol.native.standing import (
     LOST_INTERVAL_S,
     REASONS,
     STANDING_INTERVAL_S,
+    FailedStart,
     StandingRequest,
     decode_standing,
     is_copy,
@@ -66,6 +67,8 @@ RETRY_S: Final = 0.5
 """The pause before an unreachable or stale node is asked again. Such an attempt is cheap."""
 REFUSED_S: Final = 2.0
 """The pause after a node's refusal, which is longer because it has cost a TLS handshake."""
+REPORT_S: Final = 1.0
+"""How long the report of a failed start may delay the next start."""
 LOOK_S: Final = 1.0
 """How often a stopped program reads its file. A deploy is waiting for it to start."""
 
@@ -161,8 +164,7 @@ class _Inquiry:
             await asyncio.sleep(STANDING_INTERVAL_S)
 
     async def _keep_asking(self, registry: ConnectionString, address: Address) -> None:
-        # The request also works without a token, so send one only over TLS.
-        token = registry.token if registry.fingerprint else ""
+        token = _token_of(registry)
 
         while True:
             connection = NodeConnection(address, ClientOrigin())
@@ -194,6 +196,33 @@ class _Inquiry:
             self.verdict = _Verdict(self._own, standing.supersession)
         if standing.supersession is not None or standing.is_fresh:
             self._decided.set()
+
+
+def _token_of(registry: ConnectionString) -> str:
+    # The request also works without a token, so send one only over TLS.
+    return registry.token if registry.fingerprint else ""
+
+
+async def send_failed_start(path: Path, server: str, failure: FailedStart) -> None:
+    """Tell each node once about a failed start. If a node misses it, a loop has further ones."""
+    own = _read(path, Confirmation)
+    if own is None:
+        return
+
+    async def tell(registry: ConnectionString, address: Address) -> None:
+        request = StandingRequest(own, token=_token_of(registry), failed_start=failure)
+        connection = NodeConnection(address, ClientOrigin())
+        try:
+            with suppress(OSError, WaypostError, UnicodeError, msgspec.MsgspecError):
+                async with asyncio.timeout(REPORT_S):
+                    await _connect(connection, registry.fingerprint)
+                    await connection.request(wire.STANDING, wire.encode(request))
+        finally:
+            connection.abort("closed by this client")
+
+    with suppress(WaypostError):  # The start has already warned about an invalid address.
+        registry = parse_connection_string(server)
+        await asyncio.gather(*(tell(registry, each) for each in set(known_addresses(registry))))
 
 
 async def _connect(connection: NodeConnection, fingerprint: str) -> None:

@@ -194,7 +194,26 @@ def _start_registered(
         server.claim = Claim(guard.note_original)
 
     watch = unguarded if guard is None else guard.watch_under_systemd
-    return RunCommand(server, ready_socket, invocation.stop_signal).run(attach, watch)
+    command = RunCommand(server, ready_socket, invocation.stop_signal)
+
+    async def follow() -> "_Outcome":
+        outcome: _Outcome = await command.run(attach, watch)
+        if invocation.confirmation is None or not command.has_failed_to_start:
+            return outcome
+
+        from waypost._protocol.native.standing import FailedStart
+        from waypost._supervisor import child, standing
+
+        if isinstance(outcome, OSError):
+            outcome = child.report_failed_start(launch.command[0], outcome)
+        exit_code = outcome if isinstance(outcome, int) else outcome.exit_code
+        failure = FailedStart(settings.get("id"), exit_code)
+        await standing.send_failed_start(
+            invocation.confirmation, invocation.options["server"], failure
+        )
+        return outcome
+
+    return follow()
 
 
 def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.socket]) -> "Start":

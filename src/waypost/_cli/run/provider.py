@@ -157,6 +157,7 @@ class RunCommand(_Command):
         self._server = server
         self._stop_signal = stop_signal
         self._is_program_stopping = False
+        self._has_registered = False
         self._error: WaypostError | None = None
 
         server.stop_program = self._stop_program
@@ -200,7 +201,13 @@ class RunCommand(_Command):
         self._on_signal(signal.SIGTERM)
 
     def registered(self, instance: Instance, library: str) -> None:
+        self._has_registered = True
         self._report("registered", instance, announcement(instance, library))
+
+    @property
+    def has_failed_to_start(self) -> bool:
+        """Whether the program, which has ended, never registered and got no request to stop."""
+        return not self._has_registered and not self._signal
 
     def _on_signal(self, number: int) -> None:
         if self._is_program_stopping:

@@ -22,6 +22,14 @@ REASONS: Final[dict[Supersession, str]] = {
 """The words for each supersession, in which "it" is the program."""
 
 
+class FailedStart(msgspec.Struct, frozen=True):
+    """The end of a service's replica that has never registered, and that nobody has stopped."""
+
+    instance: str
+    """The id with which the replica would have registered."""
+    exit_code: int
+
+
 class StandingRequest(msgspec.Struct, frozen=True):
     """The body of a ``STANDING`` frame."""
 
@@ -32,6 +40,8 @@ class StandingRequest(msgspec.Struct, frozen=True):
     """The token whose identity the connection counts toward. An invalid token is ignored."""
     lost_paths: tuple[str, ...] = ()
     """The volumes and temporary paths that are no longer mounted. They need the program's token."""
+    failed_start: FailedStart | None = None
+    """Set in one last request after such an end. It needs the program's token."""
 
     __repr__ = repr_without("token")
 

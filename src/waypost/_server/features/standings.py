@@ -10,13 +10,13 @@ create false problems, the node reports a program only if the record also lists 
 that version may still be installed on that machine, but must not run. Only an admin can write a
 record.
 
-A request also names the volumes and temporary paths that the program has lost. Those are reported
-only for a placed program, and only if the request has its token.
+A request also names the volumes and temporary paths that the program has lost. Those, and a
+failed start, count only for a placed program, and only if the request has its token.
 """
 
 import asyncio
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -28,7 +28,13 @@ from waypost._protocol.native.applications import (
     identity_of,
     supersession_of,
 )
-from waypost._protocol.native.standing import REASONS, Standing, StandingRequest, way_back
+from waypost._protocol.native.standing import (
+    REASONS,
+    FailedStart,
+    Standing,
+    StandingRequest,
+    way_back,
+)
 from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.auth.principals import principal_of
 from waypost._server.registry.node import Node
@@ -69,6 +75,8 @@ class Standings:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self.on_failed_start: list[Callable[[Confirmation, FailedStart], None]] = []
+        """Called for each failed start that a placed program reports."""
         self._stops: dict[_Key, _Stop] = {}
         self._lost: dict[_Key, dict[str, int]] = {}
         """The time at which any replica of a program has last named each lost path."""
@@ -91,6 +99,9 @@ class Standings:
             self._stops[key] = _Stop(confirmation, supersession, self._node.clock())
         if request.lost_paths and self._is_from_placed_program(request, stored.record):
             self._note_lost(key, request.lost_paths)
+        if request.failed_start and self._is_from_placed_program(request, stored.record):
+            for observer in self.on_failed_start:
+                observer(confirmation, request.failed_start)
         return Standing(supersession, is_fresh)
 
     def has_lost_paths(self, application: str, machine: str, program: str) -> bool:

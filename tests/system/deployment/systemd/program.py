@@ -68,7 +68,7 @@ def main() -> None:
             time.sleep(PAUSE_S)
         return
     append("CACHE_DIRECTORY", "starts")
-    if FAULT == "crash":
+    if FAULT == "crash" or Path(f"/srv/broken-{ROLE}").exists():
         sys.exit(f"{ROLE} is broken.")
     if "PORT" in os.environ:
         host = "0.0.0.0" if ROLE in ("gateway", "db") else "127.0.0.1"

@@ -43,6 +43,8 @@ def explain(health: ServiceHealth, crash: Crash | None) -> str:
 
     if crash is not None:
         return f"The last instance, {crash.id}, was removed ({crash.why})."
+    if health.cause == "crashed":
+        return "The service has no instances, because they fail to start."
     if health.cause == "called":
         return "The service has no instances, but clients are calling it."
     if health.cause == "declared":

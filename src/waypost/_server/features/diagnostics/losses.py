@@ -21,6 +21,7 @@ from waypost._server.catalog.runs import CRASH_GAP_MS
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.features.diagnostics import crash_loops
 from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES
+from waypost._server.features.diagnostics.failed_starts import FailedStarts
 from waypost._server.features.diagnostics.failures import located
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX
@@ -102,6 +103,7 @@ class Losses:
         self._node = node
         self._losses: dict[ServiceName, list[_Loss]] = {}
         self._arrivals = _Arrivals()
+        self.failed_starts = FailedStarts(node)
         node.observers.on_applied.append(self._on_applied)
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
@@ -204,4 +206,6 @@ class Losses:
 
         for loss in self.loops(name):
             notes[loss.id] = f"{loss.label} keeps crashing ({loss.why})."
+        for streak in self.failed_starts.loops(name):
+            notes[streak.latest.instance] = streak.note
         return notes

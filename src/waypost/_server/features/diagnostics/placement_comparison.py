@@ -223,6 +223,9 @@ class Comparison:
 
     def _keeps_crashing(self, program: RecordedProgram, machine: str) -> bool:
         if program.kind == "service":
+            streaks = self._service_crashes.failed_starts.loops(program.service)
+            if any(streak.confirmation.machine == machine for streak in streaks):
+                return True
             crashes = self._service_crashes.loops(program.service)
             return any(machine_of_instance(crash.id, crash.version) == machine for crash in crashes)
 

@@ -122,7 +122,8 @@ class ServiceStates:
 
     def candidates(self) -> set[ServiceName]:
         """Return the services that may get a problem without a change to the catalog."""
-        return {*self._faults.candidates(), *self._missing.causes()}
+        crashing = self.losses.failed_starts.services()
+        return {*self._faults.candidates(), *self._missing.causes(), *crashing}
 
     def judge(self, name: ServiceName) -> Steps[Judgment]:
         """Return the state of a service."""
@@ -172,6 +173,8 @@ class ServiceStates:
     ) -> _Verdict:
         """Judge a service that has no usable instance."""
         cause = self._missing.cause_of(health.service)
+        if not health.instances and self.losses.failed_starts.loops(health.service):
+            cause = "crashed"
         reason: Reason | None
         if health.instances:
             reason = self._why_unusable(health.service, instances)
