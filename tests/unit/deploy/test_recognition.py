@@ -135,9 +135,34 @@ def test_copy_gets_its_own_units_and_tokens(fleet: Fleet, own_id: str) -> None:
 def test_machines_cannot_share_an_identity(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     survey = Machine.survey
     monkeypatch.setattr(
-        Machine, "survey", lambda machine: replace(survey(machine), token_holder="template")
+        Machine, "survey", lambda *args: replace(survey(*args), token_holder="template")
     )
     fleet.release("r1", service("api", "all"))
 
     with pytest.raises(Rejected, match="m1 and m2 both use the identity template"):
         fleet.deploy("r1")
+
+
+def test_token_of_a_failed_trial_is_not_reused_under_a_new_name(fleet: Fleet) -> None:
+    fleet.m2.has_node = True
+    fleet.m2.grants = None
+    fleet.release("r1", database("m2"), db="crash")
+    assert not fleet.deploy("r1")
+    fleet.m2.host_name = "m9"
+
+    fleet.install("r2", database("m9"))
+
+    assert fleet.registry.tokens.keys() == {("db", "m9")}
+    assert fleet.registry.tokens["db", "m9"] in (fleet.m2.private / "db.token").read_text()
+
+
+def test_renamed_machine_is_told_from_its_copy(fleet: Fleet) -> None:
+    fleet.install("r1", worker("mail", version="1"), "m1")
+    fleet.m2.become_copy_of(fleet.m1)
+    fleet.m2.boot()
+    fleet.m1.host_name = "m9"
+
+    fleet.install("r2", worker("mail", "m9", version="1"))
+
+    assert "m1 is now called m9." in fleet.output
+    assert fleet.events == ["stop mail 1 m2", "apply"]

@@ -131,6 +131,7 @@ class Installation:
         for name in beginning.kept:
             self.accepted.rewrite_units(name)
         self.leftovers.remove(program=None)  # This also makes systemd read the rewritten units.
+        self._delete_unused_tokens()
 
         versions = self.accepted.versions()
         for name in beginning.staying:
@@ -143,6 +144,16 @@ class Installation:
         confirmed = self.accepted.confirmations()
         for name in sorted(self.accepted.versions(), key=confirmed.__contains__):
             self._delete_target(name)
+
+    def _delete_unused_tokens(self) -> None:
+        """Make the programs without a unit obtain new tokens.
+
+        A failed deploy may have left one under the machine's former name. No accepted version
+        links that name to this machine, so the token would end with the name's placement.
+        """
+        installed = {mark.program for mark in self.files.marks().values()}
+        for name in self._release.programs.keys() - installed:
+            self.state.token_file(name).unlink(missing_ok=True)
 
     def _confirm(self, name: str, version: str) -> None:
         confirmation = Confirmation(

@@ -7,6 +7,8 @@ run there, and in ``retired`` while the program must not run there but may still
 Each function returns a changed copy of the entry.
 """
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from waypost._deploy.messages import AcceptedVersion, Survey
@@ -39,7 +41,8 @@ def placed(
         replicas=accepted.replicas,
         build=accepted.build,
         deploy=deploy,
-        holder=survey.token_holder,
+        # A machine that has got a node keeps the tokens that it had obtained without one.
+        holder=survey.token_holder or (before.holder if before else ""),
         machine_id=survey.machine_id,
         former_names=before.former_names if before else (),
     )
@@ -63,6 +66,15 @@ def placed(
         volumes=volumes,
         history=(*other_versions, accepted.version),
     )
+
+
+def without_names(program: RecordedProgram, in_use: Collection[str]) -> RecordedProgram:
+    """Forget the former names that other machines have now."""
+    machines = dict[str, Placement]()
+    for machine, placement in program.machines.items():
+        names = tuple(name for name in placement.former_names if name not in in_use)
+        machines[machine] = replace(placement, former_names=names)
+    return replace(program, machines=machines)
 
 
 def on_trial(

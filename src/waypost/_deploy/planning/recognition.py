@@ -35,14 +35,18 @@ def recognize(fleet: Fleet, record: ApplicationRecord, cluster_version: int) -> 
         deployed_as = _name_at_last_deploy(survey)
         if deployed_as not in ("", name):
             other_names[name] = deployed_as
-    claims = Counter(other_names.values())
+    # A copy with another id has the same units as the original, but does not compete for its name.
+    claims = Counter(
+        other for name, other in other_names.items() if _own(record, other, fleet.surveys[name])
+    )
 
     surveys = dict(fleet.surveys)
-    copies = list[str]()
+    copies = dict[str, str]()
     notes = list[str]()
     for name, other in other_names.items():
         survey = surveys[name]
-        is_free = other not in fleet.machines and claims[other] == 1
+        is_claimed = other in fleet.machines or claims[other] > 1
+        is_free = not (is_claimed or survey.has_seen_original)
         if is_free and any(other in known.former_names for known in _own(record, name, survey)):
             continue  # An interrupted deploy has already renamed it in the record.
 
@@ -54,10 +58,23 @@ def recognize(fleet: Fleet, record: ApplicationRecord, cluster_version: int) -> 
             surveys[name] = replace(
                 survey, accepted={}, confirmations={}, damaged=(), unrecorded_runs={}
             )
-            copies.append(name)
+            copies[name] = other
             notes.append(f"{name} has the units of {other}, so it gets its own in their place.")
 
-    return Recognition(fleet._replace(surveys=surveys, copies=tuple(copies)), record, notes)
+    return Recognition(fleet._replace(surveys=surveys, copies=copies), record, notes)
+
+
+def stale_tokens(fleet: Fleet, record: ApplicationRecord, machine: str) -> tuple[str, ...]:
+    """Return the programs whose tokens on a renamed machine would end with another's new one.
+
+    A machine with a node holds its tokens under the name that it had when it obtained them.
+    """
+    names = list[str]()
+    for name, program in record.programs.items():
+        placement = program.machines.get(machine)
+        if placement and not placement.holder and fleet.machines.keys() & placement.former_names:
+            names.append(name)
+    return tuple(names)
 
 
 def _name_at_last_deploy(survey: Survey) -> str:

@@ -17,6 +17,7 @@ Terms:
 - A machine is *absent* if the record has it, but this deploy leaves it out.
 """
 
+import itertools
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 
@@ -271,9 +272,8 @@ class RecordWriter:
         """Record that a machine runs a version."""
         program = self._ensure_program(step)
         survey = self._fleet.surveys[machine]
-        self._set_program(
-            step.name, placements.placed(program, step, machine, accepted, survey, self.number)
-        )
+        program = placements.placed(program, step, machine, accepted, survey, self.number)
+        self._set_program(step.name, placements.without_names(program, self._fleet.machines))
 
     def _absent_machines(self, name: str) -> list[str]:
         machines = self._program(name).machines
@@ -312,12 +312,14 @@ class RecordWriter:
         # Its token and its instances may have a former name, unless another machine now has that.
         in_use = {*program.machines, *self._fleet.machines}
         former_names = [former for former in placement.former_names if former not in in_use]
-        for departed in machine, *former_names:
+        # A machine that has lost its node keeps the tokens that it had obtained as an admin.
+        own_holders = dict.fromkeys((placement.holder, ""))
+        for departed, holder in itertools.product((machine, *former_names), own_holders):
             departure = Departure(
                 program=identity_of(program.service),
                 service=program.service,
                 machine=departed,
-                holder=placement.holder,
+                holder=holder,
             )
             self._departures.append(departure)
 
