@@ -39,8 +39,8 @@ class _Killed(BaseException):
     """The command has been killed."""
 
 
-class _PowerCut(BaseException):
-    """The machine has lost its power in the middle of a request."""
+class _Cut(BaseException):
+    """The machine has lost its power, or the deploy's process, in the middle of a request."""
 
 
 class Registry:
@@ -229,8 +229,8 @@ class _Connection:
     def __getattr__(self, method: str) -> Callable[..., Any]:
         def call(*arguments: object) -> Any:
             self._host.fleet.before_request(self._host)
-            with suppress(_PowerCut):
-                if self._host.is_on and self._host.is_reachable:
+            with suppress(_Cut):
+                if self._host.is_on and self._host.is_reachable and self._host.has_process:
                     return getattr(self._machine, method)(*arguments)
             raise Lost(f"{self._host.name}: The connection has ended.")
 
@@ -254,7 +254,8 @@ class Fleet:
         output: The lines of the latest deploy. Those of its progress begin with the time.
         after: The function to call after an event.
         kill_at: The number of the request before which the command is killed.
-        cut_at: The number of the operation before which its machine loses its power.
+        cut_at: The number of the operation before which ``cut`` strikes its machine.
+        cut: What happens to that machine.
         unreadable: A path that the users of the programs cannot read. Waypost is below /opt.
     """
 
@@ -264,7 +265,7 @@ class Fleet:
         self.m1 = self.hosts["m1"]
         self.m2 = self.hosts["m2"]
         self.current = self.m1
-        self.registry = Registry(self)
+        self.registry = self._create_registry()
         self.modes = dict[tuple[str, str], str]()
 
         self.now_s = 0.0
@@ -278,6 +279,7 @@ class Fleet:
         self.on_sleep: Callable[[], object] = lambda: None
         self.kill_at = -1
         self.cut_at = -1
+        self.cut: Callable[[Host], None] = Host.cut_power
         self.unreadable = "/nothing"
         self.build = "1.0.0"
         self.journal = ["Starting", "Traceback"]
@@ -416,6 +418,9 @@ class Fleet:
     def _create_hosts(self) -> dict[str, Host]:
         return {"m1": Host(self, "m1", has_node=True), "m2": Host(self, "m2", has_node=False)}
 
+    def _create_registry(self) -> Registry:
+        return Registry(self)
+
     def _forget_latest_deploy(self) -> None:
         self.events = []
         self.output = []
@@ -424,6 +429,7 @@ class Fleet:
         self._began_s = self.now_s
         for host in self.hosts.values():
             host.operations = []
+            host.has_process = True
 
     def _replace_surroundings(self) -> None:
         require_readable = survey._require_readable
@@ -500,8 +506,8 @@ class Fleet:
         self.current.operations.append(self.plain(text))
         self.counts["operations"] += 1
         if self.counts["operations"] == self.cut_at:
-            self.current.cut_power()
-            raise _PowerCut
+            self.cut(self.current)
+            raise _Cut
 
     def _run(self, *command: str | Path, check: bool = True) -> subprocess.CompletedProcess[str]:
         words = list(map(str, command))

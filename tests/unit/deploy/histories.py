@@ -1,6 +1,7 @@
 """Seeded histories of deploys, restarts, removals and accidents on three simulated machines.
 
-``oracle`` has the checks. Each history ends with a clean deploy, which must succeed and converge.
+``accidents`` has the steps between the deploys, and ``oracle`` has the checks. Each history ends
+with a clean deploy, which must succeed and converge.
 
     python -m tests.unit.deploy.histories --seconds 60     # searches, and prints each failing seed
     python -m tests.unit.deploy.histories --seed 7         # prints one history
@@ -18,13 +19,16 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.unit.deploy.oracle import Command, Memory, Oracle, Violation
-from tests.unit.deploy.supervised import MACHINES, NODES, SupervisedFleet
+from tests.unit.deploy import disabled_rules
+from tests.unit.deploy.accidents import Accidents
+from tests.unit.deploy.host import Host
+from tests.unit.deploy.oracle import Command, Oracle, Violation
+from tests.unit.deploy.supervised import MACHINES, SupervisedFleet
 from tests.unit.deploy.tables import database, job, service, timer, worker
-from waypost._protocol.native.applications import ApplicationRecord
+from waypost._application.variables import env_file_name
 from waypost.errors import WaypostError
 
-_STEPS = 16
+_STEPS = 18
 """The length of a history. About half of its steps are deploys."""
 _STEP_S = 60.0
 """The time between two steps, in which the leases of a lost machine expire."""
@@ -34,6 +38,7 @@ _ACCEPTANCE_OPERATIONS = 12
 """About the number of operations, and of requests, from a program's start to the next program."""
 _TIMEOUT_S = 20.0
 """The value of --timeout, in which a restarted worker can show that it stays up."""
+_FAULTS = "kill", "power cut", "power cut", "process killed", "process killed", "no quorum"
 _WRONG_FOLDER = re.compile("not the current release|without --restart|never been deployed")
 """Matches the refusal of a restart or a removal, as after an interruption or a restore."""
 
@@ -42,12 +47,8 @@ class _Release(NamedTuple):
     homes: dict[str, str]
     """The machine of each program, or "all"."""
     db_version: int
-
-
-class _Backup(NamedTuple):
-    record: ApplicationRecord | None
-    tokens: dict[tuple[str, str], str]
-    memory: Memory
+    spool: str
+    """The volume of mail."""
 
 
 class History:
@@ -60,24 +61,24 @@ class History:
 
     def __init__(self, seed: int, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._random = random.Random(seed)
-        self._fleet = SupervisedFleet(folder, monkeypatch)
+        self._fleet = SupervisedFleet(folder, monkeypatch, self._random.choice(["", "staging"]))
         self._fleet.is_eager = self._chance(0.5)
         self._oracle = Oracle(self._fleet)
+        self.log = list[str]()
+        self.deploys = 0
+        self._accidents = Accidents(self._fleet, self._oracle, self._random, self.log)
+        self._is_db_worker = self._chance(0.3)
 
         homes = {"db": self._random.choice(MACHINES), "migrate": "m1", "api": "all"}
-        extra = self._random.choice(["mail", "report", "seed"])
+        extra = self._random.choice(["mail", "mail", "report", "seed"])
         homes[extra] = "all" if extra == "seed" else "m3"
         if self._chance(0.5):  # Only web calls api, so ads is released together with both.
             homes |= {"web": "all", "ads": self._random.choice(MACHINES)}
-        self._releases = {"r1": _Release(homes, db_version=1)}
+        self._releases = {"r1": _Release(homes, db_version=1, spool="spool")}
         self._folder = "r1"
         self._current = ""
         """The folder of the latest successful deploy."""
         self._secret = 0
-        self._backups = list[_Backup]()
-
-        self.log = list[str]()
-        self.deploys = 0
 
     def run(self) -> None:
         """Raise ``Violation`` if a check fails. The exception has the log as a note."""
@@ -85,77 +86,24 @@ class History:
             self._deploy_at_random: 10,
             self._restart: 2,
             self._remove: 1,
-            self._lose_machine: 2,
-            self._return_machine: 3,
-            self._lose_quorum: 0.5,
-            self._back_up: 1,
-            self._restore: 1.5,
+            self._rename_and_deploy: 0.5,
+            **self._accidents.weights,
         }
         try:
-            self._back_up()
+            self._accidents.back_up()
             self._deploy_cleanly()
             for step in self._random.choices(list(weights), list(weights.values()), k=_STEPS):
-                self._fleet.now_s += _STEP_S
                 step()
                 self._oracle.check()
+                self._fleet.now_s += _STEP_S
+                self._oracle.check_at_rest()
 
                 if self._chance(0.7):
-                    self._regain_quorum()
+                    self._accidents.regain_quorum()
             self._converge()
         except Exception as error:
             error.add_note("\n".join(self.log))
             raise
-
-    # Accidents
-
-    def _lose_machine(self) -> None:
-        host = self._fleet.machines[self._random.choice(MACHINES)]
-        if self._chance(0.5):
-            self.log.append(f"{host.name} loses its power")
-            host.cut_power()
-        else:
-            self.log.append(f"{host.name} is cut off")
-            host.disconnect()
-
-    def _return_machine(self) -> None:
-        lost = [name for name, host in self._fleet.machines.items() if not host.is_connected]
-        if lost:
-            self._bring_back(self._random.choice(lost))
-
-    def _bring_back(self, name: str) -> None:
-        self.log.append(f"{name} returns")
-        host = self._fleet.machines[name]
-        if not host.is_on:
-            host.is_reachable = self._chance(0.5)  # Otherwise, it has only its own stale node.
-            host.boot()
-
-        host.is_reachable = True
-        self._oracle.check()
-
-    def _lose_quorum(self) -> None:
-        self.log.append("the quorum is lost")
-        self._fleet.set_quorum(is_present=False)
-
-    def _regain_quorum(self) -> None:
-        if not self._fleet.has_quorum:
-            self.log.append("the quorum returns")
-            self._fleet.set_quorum(is_present=True)
-            self._oracle.check()
-
-    def _back_up(self) -> None:
-        self.log.append(f"backup {len(self._backups)}")
-        registry = self._fleet.registry
-        backup = _Backup(registry.record, dict(registry.tokens), self._oracle.back_up())
-        self._backups.append(backup)
-
-    def _restore(self) -> None:
-        number = self._random.randrange(len(self._backups))
-        self.log.append(f"restore {number}")
-
-        backup = self._backups[number]
-        self._fleet.registry.record = backup.record
-        self._fleet.registry.tokens = dict(backup.tokens)
-        self._oracle.restore(backup.memory)
 
     # Deploys
 
@@ -177,18 +125,19 @@ class History:
             self._folder = self._random.choice(list(self._releases))
 
         command = self._command_for(self._choose_machines(), move_chance=0.4)
-        self._deploy(command, modes, self._choose_fault(command))
+        self._deploy(command, modes, may_be_interrupted=True)
 
         for name in command.machines:
             if not self._fleet.machines[name].is_on and self._chance(0.6):
-                self._bring_back(name)
+                self._accidents.bring_back(name)
 
     def _add_release(self) -> None:
         latest = self._releases[self._folder]
         db_version = latest.db_version + self._chance(0.3)
+        spool = f"{latest.spool}/new" if self._chance(0.3) else latest.spool
 
         self._folder = f"r{len(self._releases) + 1}"
-        self._releases[self._folder] = _Release(dict(latest.homes), db_version)
+        self._releases[self._folder] = _Release(dict(latest.homes), db_version, spool)
 
     def _restart(self) -> None:
         self._folder = self._current
@@ -196,27 +145,37 @@ class History:
 
         programs = [name for name in command.homes if name not in ("migrate", "report", "seed")]
         command = command._replace(restart=self._random.choice(programs))
-        self._deploy(command, {}, self._choose_fault(command))
+        self._deploy(command, {}, may_be_interrupted=True)
 
     def _remove(self) -> None:
         self._folder = self._current
         command = Command(self._folder, self._choose_machines(), homes={})
-        self._deploy(command, {}, self._choose_fault(command))
+        self._deploy(command, {}, may_be_interrupted=True)
+
+    def _rename_and_deploy(self) -> None:
+        self._converge()
+        self._accidents.rename_machine()
+        self._deploy_cleanly()
+        self._oracle.check_nothing_restarted()
 
     def _choose_machines(self) -> list[str]:
+        nodes = [name for name, host in self._fleet.machines.items() if host.has_node]
         if not any(host.has_node for host in self._fleet.connected):
-            self._bring_back(self._random.choice(NODES))
+            self._accidents.bring_back(self._random.choice(nodes))
 
-        names = [host.name for host in self._fleet.connected]
-        lead = self._random.choice([name for name in names if name in NODES])
+        # The user tends to avoid a machine on which the latest deploy has died.
+        hosts = self._fleet.connected
+        trusted = [host for host in hosts if host.has_process or self._chance(0.3)]
+        names = [host.name for host in (trusted if any(h.has_node for h in trusted) else hosts)]
+        lead = self._random.choice([name for name in names if name in nodes])
 
         others = [name for name in names if name != lead and self._chance(0.75)]
         return [lead, *others]
 
     def _choose_fault(self, command: Command) -> str:
         """Arrange the interruption of the next deploy, if any, and describe it."""
-        fault = self._random.choice(["", "", "", "kill", "power cut", "power cut", "no quorum"])
-        if not fault:
+        fault = self._random.choice(_FAULTS)
+        if self._chance(0.4):
             return ""
 
         if self._chance(0.5) or command.is_removal or command.restart:
@@ -226,9 +185,13 @@ class History:
 
         # Few random points would fall between a start, its acceptance and the record's write.
         version = self._releases[command.folder].db_version
-        event = f"start db {version} {command.homes['db']}"
-        if self._chance(0.3):
-            event = f"start migrate {command.folder} {command.homes['migrate']}"
+        program, label = ("migrate", command.folder) if self._chance(0.3) else ("db", version)
+        home = command.homes[program]
+        event = f"start {program} {label} {home}"
+
+        if fault == "process killed" and self._chance(0.6):
+            self._fleet.after[event] = self._fleet.machines[home].kill_process
+            return f"{fault} after '{event}'"
 
         distance = self._random.randint(1, _ACCEPTANCE_OPERATIONS)
         self._fleet.after[event] = lambda: self._interrupt(fault, distance)
@@ -237,7 +200,8 @@ class History:
     def _interrupt(self, fault: str, distance: int) -> None:
         """Let a fault strike after some further operations or requests."""
         fleet = self._fleet
-        if fault == "power cut":
+        if fault in ("power cut", "process killed"):
+            fleet.cut = Host.cut_power if fault == "power cut" else Host.kill_process
             fleet.cut_at = fleet.counts["operations"] + distance
         elif fault == "kill":
             fleet.kill_at = fleet.counts["requests"] + distance
@@ -252,18 +216,24 @@ class History:
                 homes[program] = self._random.choice(machines)
         return Command(self._folder, machines, dict(homes))
 
-    def _deploy(self, command: Command, modes: dict[str, str], fault: str) -> None:
+    def _deploy(self, command: Command, modes: dict[str, str], *, may_be_interrupted: bool) -> None:
         fleet = self._fleet
+        self._accidents.prepare_twins(command.machines)
         is_urgent = self._chance(0.2)
         slow_programs = [name for name in ("api", "ads", "web") if self._chance(0.3)]
         slow_modes = ["slow stop"] if is_urgent else ["slow stop", "canary", "canary"]
         all_modes = {name: self._random.choice(slow_modes) for name in slow_programs} | modes
-        fleet.release(command.folder, self._file_text(), f"SECRET={self._secret}\n", **all_modes)
+        folder = fleet.release(command.folder, self._file_text(), **all_modes)
+        (folder / env_file_name(fleet.namespace)).write_text(f"SECRET={self._secret}\n")
 
-        without = [host.name for host in fleet.connected if host.name not in command.machines]
+        without = self._accidents.names_left_out(command.machines)
         is_forgetful = bool(without) and self._chance(0.3)
         if is_forgetful:
             without.clear()
+        if self._is_asked_about_volume(command, without):
+            command = command._replace(leaves="db mail")
+
+        fault = self._choose_fault(command) if may_be_interrupted else ""
         self.log.append(
             f"deploy {command} without {without}, secret {self._secret}, "
             f"now {is_urgent}, {all_modes} {fault}"
@@ -276,7 +246,8 @@ class History:
             has_succeeded = fleet.deploy(
                 command.folder,
                 " ".join(command.machines),
-                leaves="db",
+                namespace=fleet.namespace,
+                leaves=command.leaves,
                 without=" ".join(without),
                 now=is_urgent,
                 restart=command.restart,
@@ -289,7 +260,8 @@ class History:
         finally:
             self.log += [f"    {line}" for line in (", ".join(fleet.events), *fleet.output)]
 
-        are_connected = all(fleet.machines[name].is_connected for name in command.machines)
+        hosts = [fleet.machines[name] for name in command.machines]
+        are_connected = all(host.is_connected and host.has_process for host in hosts)
         is_interrupted = fleet.is_killed or not (are_connected and fleet.has_quorum)
         fleet.modes.clear()
         fleet.after.clear()
@@ -310,19 +282,46 @@ class History:
         if not (has_succeeded or has_cause):
             raise Violation("A deploy has failed without a cause.")
 
+    def _is_asked_about_volume(self, command: Command, without: list[str]) -> bool:
+        """Return True if a dry run says that mail would leave its files."""
+        if "mail" not in self._releases[command.folder].homes:
+            return False
+
+        try:
+            self._fleet.deploy(
+                command.folder,
+                " ".join(command.machines),
+                namespace=self._fleet.namespace,
+                is_dry=True,
+                leaves=command.leaves,
+                without=" ".join(without),
+                remove=command.is_removal,
+            )
+        except WaypostError as error:
+            return "--leave-data mail" in error.message
+        finally:
+            self._fleet.counts.clear()
+        return False
+
     def _file_text(self) -> str:
         release = self._releases[self._folder]
-        homes = release.homes
+        names = {name: host.host_name for name, host in self._fleet.machines.items()}
+        homes = {program: names.get(home, "all") for program, home in release.homes.items()}
         secret = {"env.SECRET": "${SECRET}"}
 
         text = database(homes["db"], str(release.db_version))
-        text += job("migrate", homes["migrate"], calls=["db"], **secret)
-        text += service("api", "all", calls=["db"], after=["migrate"], **secret)
+        calls = ["db"]
+        if self._is_db_worker:
+            text = worker("db", homes["db"], data=True, version=str(release.db_version))
+            calls = []
+
+        text += job("migrate", homes["migrate"], calls=calls, **secret)
+        text += service("api", "all", calls=calls, after=["migrate"], **secret)
         if "ads" in homes:
             text += service("web", "all", calls=["api"])
             text += service("ads", homes["ads"])
         if "mail" in homes:
-            text += worker("mail", homes["mail"])
+            text += worker("mail", homes["mail"], volumes=[release.spool])
         if "report" in homes:
             text += timer("report", homes["report"])
         if "seed" in homes:
@@ -330,16 +329,17 @@ class History:
         return text
 
     def _deploy_cleanly(self) -> Command:
-        command = self._command_for(list(MACHINES), move_chance=0)
-        self._deploy(command, {}, "")
+        machines = sorted(MACHINES, key=lambda name: not self._fleet.machines[name].has_node)
+        command = self._command_for(machines, move_chance=0)
+        self._deploy(command, {}, may_be_interrupted=False)
         self._oracle.check()
         return command
 
     def _converge(self) -> None:
-        self._regain_quorum()
+        self._accidents.regain_quorum()
         for name, host in self._fleet.machines.items():
             if not host.is_connected:
-                self._bring_back(name)
+                self._accidents.bring_back(name)
 
         command = self._deploy_cleanly()
         for name, host in self._fleet.machines.items():
@@ -364,6 +364,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Search for a history that fails a check.")
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seconds", type=float, default=0, help="how long to try further seeds")
+    parser.add_argument("--without", metavar="RULE", help="a function in disabled_rules")
     options = parser.parse_args()
 
     deadline_s = time.monotonic() + options.seconds
@@ -371,10 +372,12 @@ def main() -> int:
     failures = 0
     for seed in itertools.count(options.seed):
         with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as monkeypatch:
+            if options.without:
+                getattr(disabled_rules, options.without)(monkeypatch)
             history = History(seed, Path(folder).resolve(), monkeypatch)
             try:
                 history.run()
-            except AssertionError as error:
+            except (AssertionError, WaypostError) as error:
                 failures += 1
                 print(f"Seed {seed}: {error}", flush=True)
 

@@ -43,6 +43,7 @@ class Host:
         permissions: The mode and the group with which each file was written, by name.
         operations: The commands and the writes of the latest deploy.
         failing: The beginnings of the commands that fail.
+        has_process: Whether the process that serves the latest deploy is still alive.
         on_survey: A function that gives this machine another copy of the release.
         grants: The programs that the machine may run, or None for an admin.
         token_file: The mode and the owner of /etc/waypost.token, or None if it does not exist.
@@ -62,6 +63,7 @@ class Host:
 
         self.is_on = True
         self.is_reachable = True
+        self.has_process = True
         self.has_systemd = True
         self.states = dict[str, str]()
         self.modes = dict[str, str]()
@@ -105,14 +107,14 @@ class Host:
     @property
     def files(self) -> list[str]:
         """The names of the units and of the private files, without the hashes in versions."""
-        paths = [*self.units.rglob("shop-*"), *self.private.glob("*")]
+        paths = [*self.units.rglob(f"{self.private.name}-*"), *self.private.glob("*")]
         return sorted(self.fleet.plain(path.name) for path in paths)
 
     @property
     def remains(self) -> set[str]:
         """The files that a removal must delete. ``waypost logs`` still needs the owners."""
         files = {name for name in self.files if not name.endswith(".owner")}
-        return files - {"format", "key", "manifests", "record.json"}
+        return files - {"format", "key", "manifests", "record.json", "volume-users"}
 
     def text(self, pattern: str) -> str:
         """Return the text of the only unit that matches a pattern."""
@@ -123,9 +125,13 @@ class Host:
         """Return the words of a setting in the only unit that matches a pattern."""
         return _words_of(self.text(pattern), key)
 
+    def setting(self, unit: str, key: str) -> list[str]:
+        """Return the words of a setting in a unit that systemd has loaded."""
+        return _words_of(self.loaded[unit], key)
+
     def mode(self, unit: str) -> str:
         program, label, number = _UNIT.findall(unit)[0]
-        folder = self._setting(unit, "WorkingDirectory")[0]
+        folder = self.setting(unit, "WorkingDirectory")[0]
         mode = self.fleet.modes.get((folder, program), "")
         mode = self.modes.get(f"{program} {label}", mode)
         return self.modes.get(f"{program} {label} {number}", mode)
@@ -151,6 +157,10 @@ class Host:
     def disconnect(self) -> None:
         self.is_reachable = False
 
+    def kill_process(self) -> None:
+        """Kill the deploy's process here, which cleans nothing up. Its trials keep running."""
+        self.has_process = False
+
     def cut_power(self) -> None:
         self.is_on = False
         self.states.clear()
@@ -172,6 +182,7 @@ class Host:
         (self.root / "var/lib").mkdir(parents=True)
         self.set_id(f"{self.name} after {self.fleet.now_s} s")
         self.users.clear()
+        self._owners.clear()
         self.boot()
 
     def advance(self) -> None:
@@ -219,13 +230,13 @@ class Host:
     def start(self, unit: str) -> None:
         assert self.loaded[unit] == (self.units / unit).read_text(), "systemd needs a reload."
         if unit.endswith(".target"):
-            for wanted in self._setting(unit, "Wants"):
+            for wanted in self.setting(unit, "Wants"):
                 self.start(wanted)
             return
         if self.states.get(unit) in ("active", "activating", "queued"):
             return
 
-        for rival in self._setting(unit, "Conflicts"):
+        for rival in self.setting(unit, "Conflicts"):
             self.stop(rival)
         self.states[unit] = "active"
         self._started_s[unit] = self.fleet.now_s
@@ -234,12 +245,12 @@ class Host:
         self.fleet.record(f"start {title_of(unit)} {self.name}")
 
         if self.states[unit] == "failed":
-            for rival in self._setting(unit, "OnFailure"):
+            for rival in self.setting(unit, "OnFailure"):
                 self.start(rival)
 
     def stop(self, unit: str) -> None:
         if unit.endswith(".target"):
-            parts = [part for part in self.loaded if unit in self._setting(part, "PartOf")]
+            parts = [part for part in self.loaded if unit in self.setting(part, "PartOf")]
             for part in parts:
                 self._begin_stop(part)
         elif self.states.get(unit, "failed") != "failed":
@@ -262,8 +273,8 @@ class Host:
             self.stop(unit)
 
     def _execute(self, unit: str) -> None:
-        files = [bind.partition(":")[0] for bind in self._setting(unit, "BindReadOnlyPaths")]
-        files.append(self._setting(unit, "LoadCredential")[0].partition(":")[2])
+        files = [bind.partition(":")[0] for bind in self.setting(unit, "BindReadOnlyPaths")]
+        files.append(self.setting(unit, "LoadCredential")[0].partition(":")[2])
         assert all(Path(file).exists() for file in files)
 
         mode = self.mode(unit)
@@ -311,9 +322,6 @@ class Host:
 
     def _is_job(self, unit: str) -> bool:
         return "\nType=oneshot\n" in self.loaded[unit]
-
-    def _setting(self, unit: str, key: str) -> list[str]:
-        return _words_of(self.loaded[unit], key)
 
 
 def _words_of(text: str, key: str) -> list[str]:
