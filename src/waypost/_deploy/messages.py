@@ -192,6 +192,8 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
     machine_id: Id = ""
+    uprooted: tuple[str, ...] = ()
+    """The programs that must restart, because their release or data folder was replaced."""
     unused_volumes: tuple[str, ...] = ()
     """The folder names of the volumes that hold files, and that the release does not use here."""
     inheritance: Inheritance = Inheritance()
@@ -228,6 +230,8 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
     """The accepted programs that should keep running here, and which the machine confirms."""
     kept: tuple[str, ...]
     """The accepted programs whose version this deploy does not change here."""
+    stale_tokens: tuple[str, ...] = ()
+    """The programs whose tokens have a former name of the machine, which another one now has."""
     folders: tuple[str, ...]
     """The releases that the record remembers, with the latest accepted one last."""
 

@@ -78,9 +78,8 @@ def directory_default(connection_file: Path | None = None) -> Path | None:
                 return beside
 
     xdg_directory = os.environ.get("XDG_CACHE_HOME", "")
-    systemd_directory = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
-    for base in (Path(xdg_directory), Path(systemd_directory)):
-        if base.is_absolute():
+    for base in (Path(xdg_directory), unit_directory()):
+        if base is not None and base.is_absolute():
             return base / "waypost"
 
     with suppress(RuntimeError, OSError):  # A container's user may have no home.
@@ -90,6 +89,13 @@ def directory_default(connection_file: Path | None = None) -> Path | None:
         if os.access(existing, os.W_OK | os.X_OK):
             return directory
     return temporary_directory()
+
+
+def unit_directory() -> Path | None:
+    """Return the cache that systemd has given to this process's unit, if any."""
+    # The variable may list several directories.
+    directory = Path(os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0])
+    return directory if directory.is_absolute() else None
 
 
 def temporary_directory() -> Path | None:

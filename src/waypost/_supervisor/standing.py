@@ -1,6 +1,6 @@
 """Keep a deployed program from running once a later deploy has superseded it.
 
-The deploy writes a ``Confirmation`` to a file when it accepts the program's version, and replaces
+The deploy writes a ``Confirmation`` to a file before the program's first start, and replaces
 the file when it confirms the version again. Nothing stops a program that has no such file.
 
 The program asks the registry for its *standing*: whether a later deploy forbids it to run with this
@@ -15,7 +15,6 @@ confirmed machine, and is stopped only once it has seen the original alive (``_l
 """
 
 import asyncio
-import os
 import signal
 import socket
 from collections.abc import Callable
@@ -28,10 +27,10 @@ import msgspec
 from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
 from waypost._client.link.own_node import learn_from_own_node, own_node_addresses
-from waypost._client.link.remembered_members import known_addresses
+from waypost._client.link.remembered_members import former_members, known_addresses
 from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port
-from waypost._os.cache_files import replace_cache_file
+from waypost._os.cache_files import replace_cache_file, unit_directory
 from waypost._os.machine_id import machine_id
 from waypost._os.signals import on_signals
 from waypost._os.terminal import warn
@@ -67,6 +66,8 @@ RETRY_S: Final = 0.5
 """The pause before an unreachable or stale node is asked again. Such an attempt is cheap."""
 REFUSED_S: Final = 2.0
 """The pause after a node's refusal, which is longer because it has cost a TLS handshake."""
+FORMER_S: Final = 60.0
+"""The pause before a former member is asked again. Its address may be somebody else's by now."""
 REPORT_S: Final = 1.0
 """How long the report of a failed start may delay the next start."""
 LOOK_S: Final = 1.0
@@ -184,7 +185,7 @@ class _Inquiry:
             finally:
                 connection.abort("closed by this client")
 
-            await asyncio.sleep(pause_s)
+            await asyncio.sleep(FORMER_S if address in former_members(registry) else pause_s)
 
     async def _ask(self, connection: NodeConnection, token: str, lost: tuple[str, ...]) -> None:
         request = StandingRequest(self._own, self._wants_fresh, token, lost)
@@ -420,9 +421,8 @@ def _read(path: Path, kind: type[_T]) -> _T | None:
 
 def _cache_file(kind: type[_Verdict | _Original]) -> Path | None:
     """Return the file that keeps the latest reason of one kind for the next start."""
-    # systemd sets the variable, which may list several directories.
-    directory = os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0]
-    return Path(directory, _CACHE_FILES[kind]) if directory else None
+    directory = unit_directory()
+    return directory / _CACHE_FILES[kind] if directory else None
 
 
 def _remember(reason: _Verdict | _Original) -> None:

@@ -107,6 +107,7 @@ def test_private_files_have_narrow_permissions(fleet: Fleet) -> None:
     (manifest,) = fleet.m1.private.glob("manifests/*")
     assert fleet.m1.permissions == {
         "format": (0o600, None),
+        "waypost.conf": (0o644, None),  # For needrestart.
         "api.owner": (0o600, None),
         "key": (0o600, None),
         "api.token": (0o600, None),

@@ -146,11 +146,6 @@ def _read_program(file: Path, name: str, namespace: str | None) -> "FileProgram"
 
 def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
     """Wait until a deployed program may start. Return False to end this command."""
-    # A deploy that is still trying out this version has not written the file yet.
-    is_on_trial = not os.access(confirmation, os.R_OK)
-    if is_on_trial:
-        return True
-
     import asyncio
 
     from waypost._supervisor.standing import may_start

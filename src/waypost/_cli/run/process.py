@@ -289,7 +289,7 @@ def _guard_of(invocation: Invocation) -> "StandingGuard | None":
     if file_entry is None or not invocation.is_deployed or file_entry.kind == "job":
         return None
 
-    from waypost._os.mounts import lost_paths
+    from waypost._supervisor.mounts import lost_paths
     from waypost._supervisor.standing import StandingGuard
 
     assert invocation.confirmation is not None

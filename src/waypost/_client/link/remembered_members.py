@@ -9,7 +9,6 @@ A registry that was restored from another's backup can have the same fingerprint
 counts only for a connection string that shares an address with it.
 """
 
-import os
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -17,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._os.cache_files import open_cache_file, replace_cache_file
+from waypost._os.cache_files import open_cache_file, replace_cache_file, unit_directory
 from waypost._protocol.access.addresses import ADDRESSES_MAX, Address, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost.errors import Invalid
@@ -66,9 +65,8 @@ def remember_members(registry: ConnectionString, members: Sequence[Address]) -> 
 
 
 def _path_of(registry: ConnectionString) -> Path | None:
-    # systemd sets the variable, which may list several directories.
-    directory = Path(os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0])
-    if not registry.fingerprint or not directory.is_absolute():
+    directory = unit_directory()
+    if not registry.fingerprint or directory is None:
         return None
     return directory / f"members-{registry.fingerprint}.json"
 

@@ -99,6 +99,16 @@ class AcceptedPrograms:
                 names.append(name)
         return tuple(names)
 
+    def uprooted(self) -> tuple[str, ...]:
+        """Return the services and workers whose release or data folder has been replaced."""
+        names = list[str]()
+        for name, accepted in self.versions().items():
+            booted = [] if accepted.kind == "job" else self._files.booted_units(name, accepted)
+            data = units.data_folder(self._files.account(name))
+            if any(mounts.is_uprooted(self._root, unit, accepted, data) for unit in booted):
+                names.append(name)
+        return tuple(names)
+
     def undamaged_versions(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
         """Return the accepted versions of some programs, without the damaged programs."""
         undamaged = set(names).difference(self.damaged())

@@ -16,6 +16,7 @@ the token in ``TOKEN_FILE``, which normally only lets it obtain the tokens of it
 
 import asyncio
 import hashlib
+import socket
 import time
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -127,6 +128,7 @@ class Machine:
             token_holder=access.token_holder,
             namespace=release.namespace,
             machine_id=installation.machine_id,
+            uprooted=installation.accepted.uprooted(),
             unused_volumes=installation.unused_volumes(),
             inheritance=inheritance,
             is_folder_old=migration.predates(release.path, inheritance),
@@ -149,6 +151,16 @@ class Machine:
             record_copy=installation.state.record_copy(),
         )
 
+    def has_addresses(self, hosts: list[str]) -> bool:
+        """Return True if all of some IP addresses belong to this machine."""
+        try:
+            for host in hosts:
+                family = socket.AF_INET6 if ":" in host else socket.AF_INET
+                socket.create_server((host, 0), family=family).close()
+        except OSError:
+            return False
+        return True
+
     def begin(self, beginning: Beginning) -> dict[str, str]:
         """Undo an interrupted deploy, obtain the missing tokens, and run the accepted programs.
 
@@ -161,12 +173,16 @@ class Machine:
 
         causes = dict[str, str]()
         for name in self._release.programs:
-            is_new = asyncio.run(self._provide_token(name))
-            if is_new and self._installation.accepted.restart_for_token(name):
+            if name in beginning.stale_tokens:
+                self._installation.state.token_file(name).unlink(missing_ok=True)
+            asyncio.run(self._provide_token(name))
+            marker = self._unread_token_marker(name)
+            if marker.exists() and self._installation.accepted.restart_for_token(name):
                 causes[name] = "needed a new token"
+            marker.unlink(missing_ok=True)
 
         for name in self._installation.accepted.repair_mounts(beginning.staying):
-            causes[name] = "had lost files of its folder"
+            causes[name] = "had lost a mount"
         for name in self._installation.accepted.try_start(beginning.staying):
             causes[name] = "was not running"
         return causes
@@ -330,8 +346,8 @@ class Machine:
 
     # Tokens and access
 
-    async def _provide_token(self, name: str) -> bool:
-        """Store a valid token for a program, and return True if it is a new one."""
+    async def _provide_token(self, name: str) -> None:
+        """Store a valid token for a program, and mark it as unread if it is a new one."""
         state = self._installation.state
         stored = state.token(name)
         identity = self._release.identities[name]
@@ -339,11 +355,18 @@ class Machine:
         renewed = await machine_tokens.renewed(self._server, identity, stored) if stored else None
         if renewed:
             state.store_token(name, renewed)
-            return False
+            return
 
         new_token = await machine_tokens.obtain_token(self._server, identity, self._name)
+        self._unread_token_marker(name).touch()
         state.store_token(name, new_token)
-        return True
+
+    def _unread_token_marker(self, name: str) -> Path:
+        """Return the file that says that a program must restart to read its token.
+
+        It outlasts a deploy that is killed before the restart, but not a boot.
+        """
+        return self._root / "run" / STATE_NAME / f"{self._release.source}@{name}.unread"
 
     def _needed_identities(self) -> list[str]:
         """Return the identities of the programs that the release places on this machine."""

@@ -24,7 +24,7 @@ from waypost._deploy.planning.absent_machines import check_absent_machines
 from waypost._deploy.planning.context import Clock, DeployContext
 from waypost._deploy.planning.fleet import Fleet, survey_fleet
 from waypost._deploy.planning.plan import Plan, listed, make_plan
-from waypost._deploy.planning.recognition import recognize
+from waypost._deploy.planning.recognition import recognize, stale_tokens
 from waypost._deploy.planning.record import newest_record
 from waypost._deploy.planning.record_writer import RecordWriter
 from waypost._deploy.planning.release import Releaser
@@ -91,8 +91,10 @@ class Deploy:
         safeguards.check_room(state)
         stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
         record = newest_record(fleet, stored, state.cluster_version)
-        fleet, record, notes = recognize(fleet, record, state.cluster_version)
+        fleet, record, notes = recognize(fleet, record, state)
         record = adoption.adopted(record, fleet, options.without)
+        for note in notes:  # They may explain a refusal.
+            reporter.note(note)
         plan = _make_checked_plan(fleet, record, options)
         self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
         stopping = check_absent_machines(fleet, plan.record, options.without, reporter, clock)
@@ -105,11 +107,7 @@ class Deploy:
         self._schedule = Schedule(plan, self._releaser.pause)  # It runs the steps in their order.
         self._withdrawal = Withdrawal(context, self._releaser, self._schedule)
 
-        if stored.id not in ("", record.id):
-            notes.append("The registry has another cluster's record, so a machine's replaces it.")
-        elif record.deploy > stored.deploy:
-            notes.append("The registry's record is out of date, so a machine's copy replaces it.")
-        self._announce(options.environment, notes)
+        self._announce(options.environment, stored)
 
     def _make_context(self, options: DeployOptions, clock: Clock) -> DeployContext:
         return DeployContext(
@@ -148,7 +146,7 @@ class Deploy:
 
     # Before the first change
 
-    def _announce(self, environment: str, notes: Sequence[str]) -> None:
+    def _announce(self, environment: str, stored: ApplicationRecord) -> None:
         """Show what is unusual about this deploy."""
         if environment:
             survey = self._fleet.lead_survey
@@ -157,8 +155,13 @@ class Deploy:
         for warning in self._plan.warnings:
             self._reporter.warning(warning)
 
-        for note in notes:
-            self._reporter.note(note)
+        record = self._plan.record
+        if stored.id not in ("", record.id):
+            self._reporter.note("The registry has another cluster's record, which is replaced.")
+        elif record.deploy > stored.deploy:
+            self._reporter.note(
+                "The registry's record is out of date, so a machine's copy replaces it."
+            )
         if self._plan.attempt.is_rollback:
             self._reporter.note(
                 "This is an earlier release, so the callers switch first, without a canary."
@@ -203,6 +206,7 @@ class Deploy:
                     step.name for step in self._plan.steps if name in step.running_old_version
                 ),
                 kept=tuple(step.name for step in self._plan.steps if step.keeps_version(name)),
+                stale_tokens=stale_tokens(self._fleet, self._plan.record, name),
                 folders=tuple(release.folder for release in releases),
             )
             for program, cause in machine.begin(beginning).items():

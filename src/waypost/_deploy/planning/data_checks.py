@@ -60,6 +60,16 @@ def data_problems(
             )
 
 
+def returning_data(
+    fleet: Fleet, record: ApplicationRecord, name: str, machines: Collection[str]
+) -> Iterator[str]:
+    """Yield a sentence for each of some stopped machines whose successor has the program's data."""
+    placements = record.programs[name].machines if name in record.programs else {}
+    for machine in sorted(placements.keys() & machines):
+        if placements[machine].machine_id not in ("", fleet.surveys[machine].machine_id):
+            yield f"{machine}: {name} last ran on another machine of that name, so its data is old."
+
+
 def volume_problems(fleet: Fleet, record: ApplicationRecord, name: str) -> Iterator[str]:
     """Yield a sentence for each volume that a program would leave behind, or that is gone."""
     if name not in record.programs:

@@ -166,7 +166,9 @@ class _Planner:
         if spec.runs_once:
             return self._with_pending_runs(step)
 
-        is_restarted = name in self._restarted or _has_lost_its_name(step)
+        is_restarted = (
+            name in self._restarted or self._is_uprooted(step) or _has_lost_its_name(step)
+        )
         step = versioning.with_restart_numbers(step, self.record, is_restarted=is_restarted)
         step = self._with_batches(step)
         if is_restarted:
@@ -248,6 +250,18 @@ class _Planner:
                 local, key, known, revision=revision, relocations=relocations
             )
         return versions
+
+    def _is_uprooted(self, step: Step) -> bool:
+        """Return True, with a warning, if a version would stay in a folder that was replaced."""
+        for machine, accepted in step.old.items():
+            would_stay = step.versions.get(machine) == restarts.original_of(accepted.version)
+            if would_stay and step.name in self._fleet.surveys[machine].uprooted:
+                self.warnings.append(
+                    f"{machine}: {accepted.folder} or the data folder of {step.name} was replaced, "
+                    "so it restarts."
+                )
+                return True
+        return False
 
     def _warn_about_restart(self, step: Step) -> None:
         if step.old and not step.is_restart:
@@ -371,7 +385,7 @@ def _has_lost_its_name(step: Step) -> bool:
     return step.kind == "service" and any(
         accepted.machine != machine and accepted.machine in step.versions
         for machine, accepted in step.old.items()
-        if step.keeps_version(machine)
+        if step.versions.get(machine) == restarts.original_of(accepted.version)
     )
 
 
@@ -386,6 +400,7 @@ def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[
 
     after = set(step.versions) if step.has_data else set[str]()
     return [
+        *data_checks.returning_data(fleet, record, step.name, after.intersection(step.superseded)),
         *data_checks.data_problems(fleet, step.name, before, after, is_removed=step.is_removed),
         *data_checks.volume_problems(fleet, record, step.name),
     ]

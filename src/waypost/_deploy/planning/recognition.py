@@ -1,21 +1,32 @@
-"""Recognizes a machine whose programs were deployed under another name. This performs no I/O.
+"""Recognizes a machine whose programs were deployed under another name.
 
-Such a machine was *renamed* if the record has its id under the other name, and no machine of this
-deploy has that name. The record then gets the new name, and the programs keep running.
+Such a machine was *renamed* if the record has its id under the other name, and neither a machine of
+this deploy nor a live one elsewhere has that name. The record then gets the new name, and the
+programs keep running.
 
 Any other is a *copy*, as of a disk or a template. Its units and tokens belong to the original, so
 the deploy removes them, and treats it as a new machine that happens to have some data folders.
 """
 
 from collections import Counter
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from waypost._deploy.messages import Survey
 from waypost._deploy.planning.fleet import Fleet
-from waypost._protocol.native.applications import ApplicationRecord, Placement, RecordedProgram
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    ApplicationState,
+    Placement,
+    RecordedProgram,
+)
 from waypost._protocol.versions import V2
+
+_UNVERIFIED_RENAME: Final = (
+    "If {new} is {old} under a new name, that restarts its programs. To avoid it, give the machine "
+    "its old name, run 'waypost cluster upgrade', deploy once, and then rename it."
+)
 
 _T = TypeVar("_T")
 
@@ -28,7 +39,7 @@ class Recognition(NamedTuple):
     notes: list[str]
 
 
-def recognize(fleet: Fleet, record: ApplicationRecord, cluster_version: int) -> Recognition:
+def recognize(fleet: Fleet, record: ApplicationRecord, state: ApplicationState) -> Recognition:
     """Rename the machines in a record, and take their accepted programs from the copies."""
     other_names = dict[str, str]()
     for name, survey in fleet.surveys.items():
@@ -41,27 +52,29 @@ def recognize(fleet: Fleet, record: ApplicationRecord, cluster_version: int) -> 
     )
 
     surveys = dict(fleet.surveys)
-    copies = dict[str, str]()
+    copies = list[str]()
     notes = list[str]()
     for name, other in other_names.items():
         survey = surveys[name]
         is_claimed = other in fleet.machines or claims[other] > 1
-        is_free = not (is_claimed or survey.has_seen_original)
+        is_free = not (is_claimed or _runs_elsewhere(fleet, name, state.hosts.get(other, {})))
         if is_free and any(other in known.former_names for known in _own(record, name, survey)):
             continue  # An interrupted deploy has already renamed it in the record.
 
         # Only cluster version 2 can attribute the running replicas to the new name.
-        if is_free and cluster_version >= V2 and _own(record, other, survey):
+        if is_free and state.cluster_version >= V2 and _own(record, other, survey):
             record = _renamed(record, other, name)
             notes.append(f"{other} is now called {name}.")
         else:
             surveys[name] = replace(
                 survey, accepted={}, confirmations={}, damaged=(), unrecorded_runs={}
             )
-            copies[name] = other
+            copies.append(name)
             notes.append(f"{name} has the units of {other}, so it gets its own in their place.")
+            if is_free and not _ids_differ(survey):
+                notes.append(_UNVERIFIED_RENAME.format(old=other, new=name))
 
-    return Recognition(fleet._replace(surveys=surveys, copies=copies), record, notes)
+    return Recognition(fleet._replace(surveys=surveys, copies=tuple(copies)), record, notes)
 
 
 def stale_tokens(fleet: Fleet, record: ApplicationRecord, machine: str) -> tuple[str, ...]:
@@ -82,6 +95,20 @@ def _name_at_last_deploy(survey: Survey) -> str:
     if survey.confirmations:
         return max(survey.confirmations.values(), key=lambda own: own.deploy).machine
     return next((accepted.machine for accepted in survey.accepted.values()), "")
+
+
+def _ids_differ(survey: Survey) -> bool:
+    return any(
+        own.machine_id not in ("", survey.machine_id) for own in survey.confirmations.values()
+    )
+
+
+def _runs_elsewhere(fleet: Fleet, machine: str, hosts: dict[str, str]) -> bool:
+    """Return True if some live instances, whose addresses are ``hosts``, are not on a machine."""
+    # A program's own ``host`` may be a name, or an address behind a NAT.
+    local = fleet.surveys[machine].local
+    addresses = [hosts[name] for name in hosts if not (name in local and local[name].has_host)]
+    return bool(addresses) and not fleet.machines[machine].has_addresses(addresses)
 
 
 def _own(record: ApplicationRecord, name: str, survey: Survey) -> list[Placement]:

@@ -171,6 +171,8 @@ class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
     """The record's programs that still renew their leases, on each machine that has any."""
     cluster_version: int = V1
     """The cluster version, which limits the fields of the next record. Waypost 1.0 omits it."""
+    hosts: dict[str, dict[str, str]] = {}
+    """The address of a live instance of each service, as ``hosts[machine][program]``."""
     is_full: bool = False
     """Whether the registry has no record of the application, and no room for one."""
 
@@ -192,7 +194,8 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
 Supersession = Literal["replaced", "moved", "left out"]
 """The reason why a program must stop on its machine.
 
-- ``replaced``: the record has another version of the program on this machine.
+- ``replaced``: the record has another version of the program on this machine, or has another
+  machine under its name.
 - ``left out``: the record no longer has the program on this machine, and a later deploy has
   succeeded.
 - ``moved``: like ``left out``, but the later deploy is still running or has failed. It got far
@@ -207,7 +210,7 @@ def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersessio
     number than ``own.deploy`` stops the program. An outdated record, as on a node that has just
     returned or after a restore, therefore never stops a program that a later deploy confirmed.
     """
-    if record.id and own.record_id and record.id != own.record_id:
+    if _differ(record.id, own.record_id):
         return None  # The registry has another cluster's backup.
 
     program = record.programs.get(own.program)
@@ -215,7 +218,8 @@ def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersessio
     if program is not None and own.machine in program.machines:
         placement = program.machines[own.machine]
         has_other_version = placement.version != own.version
-        if has_other_version and placement.deploy > own.deploy:
+        is_replaced = has_other_version or _differ(placement.machine_id, own.machine_id)
+        if is_replaced and placement.deploy > own.deploy:
             return "replaced"
         return None
 
@@ -228,6 +232,11 @@ def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersessio
     if later_deploy_changed_program:
         return "moved"
     return None
+
+
+def _differ(first_id: str, second_id: str) -> bool:
+    """Return True if two ids are known, and are not the same."""
+    return bool(first_id and second_id) and first_id != second_id
 
 
 def instance_id_of(machine: str, version: str, number: int) -> str:

@@ -15,7 +15,7 @@ STANDING_INTERVAL_S: Final = 5.0
 LOST_INTERVAL_S: Final = 1.0
 """How often a program asks while it has lost a path, so that a node soon notices the repair."""
 REASONS: Final[dict[Supersession, str]] = {
-    "replaced": "a later deploy has accepted another version",
+    "replaced": "a later deploy has accepted another version, or another machine of that name",
     "moved": "a later deploy, which did not include this machine, has replaced or moved it",
     "left out": "a later deploy has succeeded, and did not place it on this machine",
 }

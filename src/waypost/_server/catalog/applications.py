@@ -50,6 +50,8 @@ class Replica(NamedTuple):
     is_silent: bool
     since_ms: int
     """The cluster time at which the process got its present health."""
+    host: str = ""
+    """The address of a service's instance."""
 
 
 def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
@@ -177,7 +179,10 @@ def replicas_of(catalog: Catalog, program: RecordedProgram) -> Iterator[Replica]
             version = record.instance.version
             if machine := machine_of_instance(record.instance.id, version):
                 machine = program.current_name(machine)
-                yield Replica(machine, version, record.health, record.suspect, record.since_ms)
+                host = record.instance.host
+                yield Replica(
+                    machine, version, record.health, record.suspect, record.since_ms, host
+                )
         return
 
     running, _ = split_runs(catalog, program.service)

@@ -59,21 +59,28 @@ class ApplicationOperations:
             is_full = not has_room(self._node.catalog)
             return ApplicationState(record=None, cluster_version=version, is_full=is_full)
 
-        alive = await self._alive(stored.record)
-        return ApplicationState(record=stored.record, alive=alive, cluster_version=version)
+        return await self._state_of(stored.record)
 
-    async def _alive(self, record: ApplicationRecord) -> dict[str, tuple[str, ...]]:
-        """Return the programs that still renew their leases, by machine."""
+    async def _state_of(self, record: ApplicationRecord) -> ApplicationState:
         catalog = self._node.catalog
         since_restore_ms = self._node.writes.cluster_ms(self._node.clock()) - catalog.restored_ms
         is_just_restored = bool(catalog.restored_as) and since_restore_ms < _RECONNECT_MS
 
         alive = dict[str, set[str]]()
+        hosts = dict[str, dict[str, str]]()
         for name, program in record.programs.items():
             async for replica in cooperatively(replicas_of(catalog, program)):
                 if is_just_restored or not replica.is_silent:
                     alive.setdefault(replica.machine, set()).add(name)
-        return {machine: tuple(sorted(names)) for machine, names in alive.items()}
+                if replica.host and not replica.is_silent:
+                    hosts.setdefault(replica.machine, {})[name] = replica.host
+
+        return ApplicationState(
+            record=record,
+            alive={machine: tuple(sorted(names)) for machine, names in alive.items()},
+            cluster_version=catalog.version,
+            hosts=hosts,
+        )
 
     def _require_admin(self) -> None:
         principal = PRINCIPAL.get()

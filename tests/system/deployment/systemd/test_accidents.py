@@ -83,24 +83,29 @@ def test_replaced_mount_points_are_repaired_without_a_restart(machine: Machine) 
     poll_until(lambda: machine.attempt("waypost status").code == 0)
 
 
-def test_folder_that_is_copied_anew_restarts_only_what_has_no_data(machine: Machine) -> None:
-    pid = main_pid(machine, "db")
+def test_folder_that_is_copied_anew_restarts_its_programs(machine: Machine) -> None:
     machine.run(f"cp -a {FOLDER} /srv/build; rm -r {FOLDER}; cp -a /srv/build {FOLDER}")
 
     output = machine.run(f"waypost deploy {FOLDER} 2>&1")
 
-    assert ": restarted. It had lost files of its folder" in output
+    assert output.count(": restarted") == 2
     assert inside(machine, "gateway", "cat public/uploads/file") == "photo"
-    assert main_pid(machine, "db") == pid
+    assert inside(machine, "db", "cat services.toml")
 
 
-def test_restored_volume_is_mounted_again(machine: Machine) -> None:
+@pytest.mark.parametrize("removal", ["rm -r {0}", "mv {0} $(mktemp -d -p /var/lib)"])
+def test_restored_volume_and_data_folder_are_used(machine: Machine, removal: str) -> None:
     volume = "/var/lib/waypost-volumes/shop/public+uploads"
-    machine.run(f"cp -a {volume} /srv/backup; rm -r {volume}; cp -a /srv/backup {volume}")
+    for folder in volume, "/var/lib/shop-db":
+        machine.run(
+            f"cp -a {folder} /srv/backup; {removal.format(folder)}; mv /srv/backup {folder}"
+        )
 
     machine.run(f"waypost deploy {FOLDER}")
 
-    assert inside(machine, "gateway", "cat public/uploads/file") == "photo"
+    inside(machine, "gateway", "touch public/uploads/new")
+    inside(machine, "db", "touch /var/lib/shop-db/new")
+    machine.run(f"rm {volume}/new /var/lib/shop-db/new")
 
 
 def test_renamed_host_keeps_its_programs(machine: Machine) -> None:

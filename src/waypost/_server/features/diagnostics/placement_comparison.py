@@ -133,7 +133,7 @@ class Comparison:
             return {}
 
         _, ended = split_runs(self._catalog, program.service)
-        latest_runs = {short_name(run.host): run for run in ended}
+        latest_runs = {program.current_name(short_name(run.host)): run for run in ended}
         if program.is_scheduled:
             return latest_runs
 
@@ -207,7 +207,9 @@ class Comparison:
         up_to_date = len(heard) - len(other_versions)
         missing = max(0, wanted - up_to_date)
         strays = [replica for replica in other_versions if not self._may_finish(program, replica)]
-        return _Difference(missing, unrecorded=len(strays), is_being_replaced=False)
+        # A copy of a machine can run a worker under the original's name.
+        surplus = max(0, up_to_date - wanted) if program.kind == "worker" else 0
+        return _Difference(missing, unrecorded=len(strays) + surplus, is_being_replaced=False)
 
     def _may_finish(self, program: RecordedProgram, replica: Replica) -> bool:
         """Return True if a replica of another version is only finishing its work."""
@@ -224,13 +226,13 @@ class Comparison:
     def _keeps_crashing(self, program: RecordedProgram, machine: str) -> bool:
         if program.kind == "service":
             streaks = self._service_crashes.failed_starts.loops(program.service)
-            if any(streak.confirmation.machine == machine for streak in streaks):
-                return True
             crashes = self._service_crashes.loops(program.service)
-            return any(machine_of_instance(crash.id, crash.version) == machine for crash in crashes)
-
-        runs = worker_loops(self._catalog, program.service, self._now_ms)
-        return any(short_name(run.host) == machine for run in runs)
+            names = [streak.confirmation.machine for streak in streaks]
+            names += [machine_of_instance(crash.id, crash.version) for crash in crashes]
+        else:
+            runs = worker_loops(self._catalog, program.service, self._now_ms)
+            names = [short_name(run.host) for run in runs]
+        return machine in map(program.current_name, names)
 
     def _age_of(self, replicas: list[Replica], latest_run: Run | None) -> int | None:
         """Return the age of the newest replica, or else of the latest run, or else None."""

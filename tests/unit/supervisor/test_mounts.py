@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._os import mounts
+from waypost._supervisor import mounts
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="The table has POSIX paths.")

@@ -21,13 +21,13 @@ def lost_paths(folder: Path, paths: Sequence[str]) -> tuple[str, ...]:
         return ()
 
     try:
-        is_usable = mount_points(_MOUNT_TABLE)
+        is_usable = _mount_points(_MOUNT_TABLE)
     except OSError:
         return ()
     return tuple(path for path in paths if not is_usable.get(os.path.realpath(folder / path)))
 
 
-def mount_points(table: Path) -> dict[str, bool]:
+def _mount_points(table: Path) -> dict[str, bool]:
     """Read a process's mountinfo, and return whether the source of each mount still exists."""
     points = dict[str, bool]()
     for line in table.read_bytes().splitlines():  # The uppermost mount at a point comes last.
