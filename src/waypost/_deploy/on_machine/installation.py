@@ -290,3 +290,9 @@ class Installation:
         self._stopper.delete(list(self.leftovers.find(program=None)))
         self.state.keep_only(())
         self.state.delete_tokens()
+
+        # An acceptance that was interrupted may have enabled a target that it never wrote.
+        for owner in self.state.directory.glob("*.owner"):
+            link = self.files.boot_link(self.files.target(owner.stem))
+            if not (self.files.directory / link.name).exists():
+                link.unlink(missing_ok=True)

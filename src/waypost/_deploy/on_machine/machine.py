@@ -39,6 +39,7 @@ from waypost._deploy.on_machine.installation import Installation
 from waypost._deploy.on_machine.locks import ApplicationLock
 from waypost._deploy.on_machine.registry import DeployRegistry
 from waypost._deploy.on_machine.survey import ReleaseFolder, read_release
+from waypost._deploy.state import STATE_NAME
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,
