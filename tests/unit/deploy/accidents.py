@@ -4,6 +4,8 @@ import random
 from collections.abc import Callable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from tests.unit.deploy.oracle import Memory, Oracle
 from tests.unit.deploy.supervised import MACHINES, SupervisedFleet, SupervisedHost
 from waypost._deploy.planning import record as records
@@ -82,6 +84,7 @@ class Accidents:
         self._rename(self._any_machine())
 
     def _rename(self, host: SupervisedHost) -> None:
+        self._oracle.note_rename(host)
         host.host_name = self._fleet.new_name()
         self._names[host.name].add(host.host_name)
         self._log.append(f"{host.name} is renamed to {host.host_name}")
@@ -200,10 +203,11 @@ class Accidents:
         self._oracle.restore(backup.memory, host.name)
 
     def _restore_foreign(self) -> None:
-        """Restore the backup of a cluster that has just deployed the application elsewhere."""
+        """Restore the backup of yet another cluster, which has just deployed the application."""
         number = round(self._fleet.now_s * 1000)
         source = self._fleet.m1.private.name
-        record = ApplicationRecord(source=source, id="f00d", deploy=number, completed=number)
+        record = ApplicationRecord(source=source, deploy=number, completed=number)
+        record = replace(record, id=f"f00d{number}")
         host = self._restore_backup(record, {})
 
         self._log.append(f"{host.name} restores another cluster's backup")

@@ -24,11 +24,13 @@ These limits are excused:
   the registry is out of its reach once all have been replaced.
 - A *twin* is a copy with the name or the id of its original. It can take the place of a service
   that it has never seen alive, and nothing keeps it from running a worker.
+- A machine without units is a new one after a rename, so the jobs for all machines run there again.
 
 The oracle never reads the record, its copies or a confirmation.
 """
 
 import re
+from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -113,6 +115,8 @@ class Oracle:
         self._uploads = set[tuple[str, str]]()
         """The machines and programs whose volume has got a file."""
 
+        self._unrecognized = Counter[str]()
+        """How often each machine was renamed while it had no units."""
         self._known_runs = {place: set[_Run]() for place in (_REGISTRY, *MACHINES)}
         """The successes that the registry and each machine with a node must know."""
 
@@ -202,6 +206,10 @@ class Oracle:
         for machines in self._data_homes, self._informed, self._excused, self._twins:
             machines.discard(name)
 
+    def note_rename(self, host: SupervisedHost) -> None:
+        if not host.booted:
+            self._unrecognized[host.name] += 1
+
     def note_twin(self, name: str, original: SupervisedHost) -> None:
         """Excuse a new twin, unless it is certain to see all programs of its original alive."""
         registered = self._fleet.registered if self._fleet.has_quorum else []
@@ -240,8 +248,12 @@ class Oracle:
         if process.host.is_copy and self._fleet.lacks_id(process):
             return False
         if self._was_restored and not process.has_valid_token:
-            return is_settled and process.reaches_registry
+            return is_settled and not self._is_stranded(process)
         return True
+
+    def _is_stranded(self, process: Process) -> bool:
+        """Return True if a restore has ended a program's token, and its nodes are gone since."""
+        return self._was_restored and not (process.has_valid_token or process.reaches_registry)
 
     def _check_data(self) -> None:
         if self._stray_data:
@@ -369,7 +381,7 @@ class Oracle:
             return
 
         for host in self._fleet.connected:
-            working = [process.replica for process in host.working]
+            working = [each.replica for each in host.working if not self._is_stranded(each)]
             remains = host.remains
             if working or (remains and host.name in command.machines):
                 raise Violation(f"A removal has left {working or remains} on {host.name}.")
@@ -384,7 +396,8 @@ class Oracle:
 
         events = "\n".join(self._fleet.events)
         for job, label, machine in re.findall(r"start (migrate|seed) (\S+) (\S+)", events):
-            run = job, label, hosts[machine].serial if command.homes[job] == "all" else ""
+            identity = f"{hosts[machine].serial} {self._unrecognized[machine]}"
+            run = job, label, identity if command.homes[job] == "all" else ""
             if run in known:
                 raise Violation(f"A job has run again: {job} {label} on {machine}.")
 
