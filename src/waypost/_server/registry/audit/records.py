@@ -125,9 +125,9 @@ def _override_fields(command: Override) -> dict[str, Any]:
 def _application_fields(command: PutApplication) -> dict[str, Any]:
     fields: dict[str, Any] = {"source": command.record.source, "deploy": command.record.deploy}
     if command.departures:
-        fields["departures"] = [
-            f"{departure.program} on {departure.machine}" for departure in command.departures
-        ]
+        # A program may leave a machine with several tokens, each of which has a departure.
+        texts = (f"{departure.program} on {departure.machine}" for departure in command.departures)
+        fields["departures"] = list(dict.fromkeys(texts))
     return fields
 
 
