@@ -6,13 +6,15 @@ Example::
 """
 
 import inspect
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.measured_apps import is_callable_with
 from waypost._lifecycle.measured_wsgi import MeasuredWsgi
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
-from waypost.integrations._servers.other import declare
+from waypost.integrations._servers.other import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
 
@@ -66,6 +68,30 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
 class _HookedWsgi(MeasuredWsgi):
     """A wrapper whose copy is hooked again when it is unpickled."""
 
+    def __init__(self, app: Any, hook: AppHook) -> None:
+        super().__init__(app, hook)
+        self._must_announce_close = hook.must_announce_close
+
+    def __call__(
+        self, environ: dict[str, Any], start_response: Callable[..., Any]
+    ) -> Iterable[bytes]:
+        if self._must_announce_close:
+            start_response = partial(_start_last_response, start_response)
+        return super().__call__(environ, start_response)
+
     def __reduce__(self) -> tuple[Any, ...]:
         # The application is state and not an argument, because it may refer to this wrapper.
         return _HookedWsgi, (None, self._hook), {"_app": self._picklable_app()}
+
+
+def _start_last_response(
+    start_response: Callable[..., Any],
+    status: str,
+    headers: list[tuple[str, str]],
+    *more: Any,
+    **named: Any,
+) -> Any:
+    """Announce the end of the connection, or a client would lose its next request on it."""
+    if not any(name.lower() == "connection" for name, _ in headers):
+        headers = [*headers, ("Connection", "close")]
+    return start_response(status, headers, *more, **named)

@@ -215,13 +215,14 @@ async def test_documented_uwsgi_command_loses_no_post() -> None:
         balancer = waypost.Balancer(servers.address)
         for load in posts.LOADS[:2]:
             assert not await posts.losses("aiohttp", "orders", balancer, load, 100)
-        assert "Connection: close" not in servers.log
 
 
-async def test_uwsgi_without_connection_close_warns_once() -> None:
+async def test_uwsgi_without_its_own_header_loses_no_post() -> None:
     command = "uwsgi --module wsgi:app --http-socket 127.0.0.1:8000 --master --processes 2"
     async with fleet(command, 1) as servers:
-        assert servers.log.count("Add --add-header 'Connection: close'.") == 1
+        balancer = waypost.Balancer(servers.address)
+        for load in posts.LOADS[:2]:
+            assert not await posts.losses("aiohttp", "orders", balancer, load, 100)
 
 
 async def test_script_that_imports_the_application_is_silent() -> None:

@@ -72,6 +72,7 @@ class AppHook(Hook):
 
     Attributes:
         arguments: The name, options and environment variables, by which ``declare`` finds the hook.
+        must_announce_close: Whether the server closes each connection without telling its client.
         _has_server: Set when a server announces itself, through ``note_startup`` or ``on_served``.
             That ends the thread that looks at the process's sockets.
     """
@@ -81,6 +82,7 @@ class AppHook(Hook):
         self.pid = os.getpid()
         self.on_served = self._hand_over_to_patch
         self.arguments = name, options, read_variables()
+        self.must_announce_close = False
         self._observer: Observer | None = None
         self._has_server = Flag()
         self._is_patched = False
@@ -88,8 +90,9 @@ class AppHook(Hook):
 
         uwsgi = running_uwsgi()
         if uwsgi:
-            from waypost.integrations._servers.uwsgi import observe_uwsgi
+            from waypost.integrations._servers.uwsgi import closes_without_notice, observe_uwsgi
 
+            self.must_announce_close = closes_without_notice(uwsgi)
             observe_uwsgi(uwsgi, self)
             return
 

@@ -20,11 +20,8 @@ from waypost._lifecycle.settings import hook_key
 from waypost._lifecycle.sockets import Listening
 from waypost._lifecycle.stop_signal import c_handler, set_c_handler
 from waypost._os.forks import after_uwsgi_fork, running_uwsgi
-from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import OsLock, start_thread, unpatched
 from waypost.integrations._servers.hooking import name_of_socket
-
-log = SafeLogger("waypost.integrations")
 
 _HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")
 """The options with which the workers accept HTTP connections themselves."""
@@ -47,12 +44,6 @@ def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:
             any other exception, uWSGI would keep running and respond to each request with 500.
     """
     _check_configuration(uwsgi, hook)
-    if _closes_without_notice(uwsgi) and uwsgi.worker_id() <= 1:  # Warn in only one process.
-        log.warning(
-            "uWSGI closes each connection without announcing it, so clients that reuse connections "
-            "lose requests. Add --add-header 'Connection: close'."
-        )
-
     hook.settings.variables["grace"] = _GRACE_S
 
     def start() -> None:
@@ -125,7 +116,7 @@ def _stops_gracefully(uwsgi: Any) -> bool:
     return any(_GRACEFUL_STOP in command for command in _values(uwsgi, "hook-master-start"))
 
 
-def _closes_without_notice(uwsgi: Any) -> bool:
+def closes_without_notice(uwsgi: Any) -> bool:
     """Return True if uWSGI ends its HTTP/1.1 connections after one response, without the header."""
     headers = [header.lower().replace(" ", "") for header in _values(uwsgi, "add-header")]
     routers = () if _values(uwsgi, "http-keepalive") else _HTTP_ROUTERS
