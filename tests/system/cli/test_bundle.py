@@ -55,7 +55,7 @@ def leaks(text: str, planted: dict[str, bytes]) -> set[str]:
 async def plant_credentials(server: LocalServer, texts: dict[str, str], folder: Path) -> None:
     texts["token"] = token = await allow(server, "ann", admin=True)
     texts["operator"] = connection_string_for(server).partition("@")[0]
-    texts["console"] = server.features.logins.begin("ann", sha256_of(token)).rpartition(".")[2]
+    texts["console"] = server.features.logins.begin("ann", sha256_of(token), "1").rpartition(".")[2]
     key, keys, issuer = (
         ec.generate_private_key(ec.SECP256R1()),
         folder / "jwks",

@@ -109,7 +109,8 @@ def test_login_and_logout_apply_to_every_node(cluster: Secured, page: Page) -> N
     assert cookie["name"].startswith("__Host-")
     stored = page.evaluate("JSON.stringify([document.cookie, localStorage, sessionStorage])")
     assert cluster.admin.partition("@")[0] not in stored + cookie["value"]
-    copied = CONSOLE | {"Cookie": f"{cookie['name']}={cookie['value']}"}
+    page_key = page.evaluate("localStorage.waypostPageKey")
+    copied = {"X-Waypost-Console": page_key, "Cookie": f"{cookie['name']}={cookie['value']}"}
 
     def status_at(url: str) -> int:
         return httpx2.get(
@@ -117,7 +118,7 @@ def test_login_and_logout_apply_to_every_node(cluster: Secured, page: Page) -> N
         ).status_code
 
     other = page.context.new_page()
-    other.goto(b + INSTANCE)
+    other.goto(a + INSTANCE)
     expect(other.locator("h1")).to_contain_text("orders-1")
     assert [*map(status_at, (a, b, c))] == [200] * 3
 
@@ -204,6 +205,29 @@ def test_page_on_another_port_cannot_use_the_session(cluster: Secured, page: Pag
     assert page.context.cookies() == cookies
     orders = httpx2.get(f"{url}api/v1/services/orders", headers=cluster.bearer, timeout=TIMEOUT_S)
     assert [each["health"] for each in orders.json()["instances"]] == ["passing"]
+
+
+def test_cookie_that_another_port_receives_is_useless(cluster: Secured, page: Page) -> None:
+    received: list[str] = []
+
+    class Application(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            received.append(self.headers["Cookie"])
+            self.send_response(200)
+            self.send_header("content-type", "text/html")
+            self.end_headers()
+
+    url = f"http://{cluster.nodes['a'].http}/"
+    log_in(page, url, cluster.admin)
+    with ThreadingHTTPServer(("127.0.0.1", 0), Application) as application:
+        threading.Thread(target=application.serve_forever, daemon=True).start()
+        page.goto(f"http://127.0.0.1:{application.server_port}/")
+        application.shutdown()
+
+    assert received[0].startswith("__Host-waypost-")
+    assert page.evaluate("localStorage.length") == 0
+    headers = CONSOLE | {"Cookie": received[0]}
+    assert httpx2.get(f"{url}api/v1/audit", headers=headers, timeout=TIMEOUT_S).status_code == 401
 
 
 def test_plain_http_page_has_no_form_and_links_to_https(cluster: Secured, page: Page) -> None:
@@ -293,6 +317,8 @@ def test_namespaces_and_declared_services(cluster: Secured, page: Page, tmp_path
 
 def test_session_survives_restart_and_login_needs_no_quorum(cluster: Secured, page: Page) -> None:
     a, b, c = cluster.nodes.values()
+    # These nodes get other ports when they restart, and so the page gets another storage.
+    page.add_init_script("if (location.host) localStorage.waypostPageKey = 'kept'")
     log_in(page, cluster.url("a"), cluster.admin)
     page.goto("about:blank")
     for node in (c, b, a):

@@ -4,6 +4,9 @@ Three independent rules stop another site from using the cookie or from logging 
 cookie is ``SameSite=Strict``. A request needs the console's header, which another origin could only
 send after a preflight that this API never grants. And the browser's ``Sec-Fetch-Site`` or
 ``Origin`` header must name this origin, because SameSite does not tell ports and subdomains apart.
+
+The value of the console's header is the session's page key. The page keeps it in its storage,
+which, unlike a cookie, belongs to one port.
 """
 
 import re
@@ -74,10 +77,9 @@ async def token_hashes_of(logins: Logins, request: Request, *, is_login: bool) -
         body = decode(await read_body(request, 2 * _LOGIN_CHARS_MAX), LoginBody)
         token_hash = _hash_of(body)
     else:
-        cookie = _cookie_of(logins, request)
-        if not cookie:
+        if not _cookie_of(logins, request):
             return []
-        login = logins.find(cookie)
+        login = _login_of(logins, request)
         token_hash = _NO_TOKEN_HASH if login is None else login.token_hash
 
     # A proxy with its own authentication may have added a header, which would take precedence.
@@ -101,16 +103,17 @@ async def log_in(call: Call, body: LoginBody) -> Response:
     if principal is None or principal.sha256 != _hash_of(body):
         raise failed(request, Unauthenticated(UNKNOWN_TOKEN))
 
-    cookie = features.logins.begin(principal.identity.name, principal.sha256)
+    page_key = request.headers[CONSOLE_HEADER]
+    cookie = features.logins.begin(principal.identity.name, principal.sha256, page_key)
     request.client.info.note("console-log-in", request.client.address)
-    view = _view(features, request, principal, features.logins.find(cookie))
+    view = _view(features, request, principal, features.logins.find(cookie, page_key))
     return _response(view, _set_cookie(features.logins, cookie))
 
 
 async def log_out(call: Call) -> Response:
     """End the session, and remove its cookie from the browser."""
     logins = call.features.logins
-    login = logins.find(_cookie_of(logins, call.request))
+    login = _login_of(logins, call.request)
 
     try:
         revision = call.reads.revision if login is None else await logins.end(login)
@@ -138,7 +141,7 @@ def session_response(
     The response does not remove the cookie of a session that has ended, because the user may have
     just logged in again in another tab.
     """
-    login = features.logins.find(_cookie_of(features.logins, request))
+    login = _login_of(features.logins, request)
     view = _view(features, request, principal, login)
     return _response(msgspec.structs.replace(view, why_ended=why_ended))
 
@@ -203,6 +206,11 @@ def _hash_of(body: LoginBody) -> bytes:
 def _cookie_name(logins: Logins) -> str:
     # Registries on different ports or proxy paths of one host must not replace each other's cookie.
     return f"__Host-waypost-{logins.cluster[:8]}"
+
+
+def _login_of(logins: Logins, request: Request) -> Login | None:
+    """Return the session of a request, or None if it has no valid one."""
+    return logins.find(_cookie_of(logins, request), request.headers.get(CONSOLE_HEADER, ""))
 
 
 def _cookie_of(logins: Logins, request: Request) -> str:

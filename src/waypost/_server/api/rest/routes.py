@@ -134,7 +134,7 @@ _CONSOLE_OPERATIONS: Final = (
         handler=login.log_in,
         summary="Exchange a token for the console's session cookie",
         access=Access.TOKEN,
-        description="The request needs the header `X-Waypost-Console`.",
+        description="Send a random value in `X-Waypost-Console`. The cookie needs the same value.",
         body=login.LoginBody,
         responses={200: login.SessionView},
     ),

@@ -4,6 +4,9 @@ A session is a text that names an identity and an expiry time. It is signed with
 and the hash of the token that logged in, so every node can verify it, and it ends with that token.
 A login writes nothing, because operators need the console most when the cluster has no quorum. Only
 logouts are replicated.
+
+The signature also covers a *page key*, which the text does not contain. Browsers send a cookie to
+every port of a host, so other applications there receive the text, and it must be useless alone.
 """
 
 import hmac
@@ -60,12 +63,12 @@ class Logins:
         """The port on which other machines can log in, or 0 if there is none."""
         return self._registry.port_of("https")
 
-    def begin(self, name: str, token_hash: bytes) -> str:
+    def begin(self, name: str, token_hash: bytes, page_key: str) -> str:
         """Return the text of a new session for a token of the identity ``name``."""
         payload = f"{name}.{self._node.wall_ms() + SESSION_S * 1000}.{secrets.randbits(63)}"
-        return f"{payload}.{_signature(self._node.operator_keys[0], token_hash, payload)}"
+        return f"{payload}.{_signature(self._node.operator_keys[0], token_hash, payload, page_key)}"
 
-    def find(self, text: str) -> Login | None:
+    def find(self, text: str, page_key: str) -> Login | None:
         """Return the session that a text stands for, or None if it is forged or has ended.
 
         The session's token may have expired, so that its client is refused for the right reason.
@@ -90,7 +93,8 @@ class Logins:
             return None
 
         for key, credential in product(node.operator_keys, identity.credentials + identity.expired):
-            if hmac.compare_digest(match["signature"], _signature(key, credential.sha256, payload)):
+            expected = _signature(key, credential.sha256, payload, page_key)
+            if hmac.compare_digest(match["signature"], expected):
                 return Login(name, credential.sha256, ends_ms, nonce)
         return None
 
@@ -101,6 +105,7 @@ class Logins:
         return done.revision
 
 
-def _signature(key: bytes, token_hash: bytes, payload: str) -> str:
+def _signature(key: bytes, token_hash: bytes, payload: str, page_key: str) -> str:
     # The token hash alone is not a sufficient key, because backups contain it.
-    return hmac.digest(key + token_hash, f"console session {payload}".encode(), "sha256").hex()
+    message = f"console session {payload} {page_key}".encode()
+    return hmac.digest(key + token_hash, message, "sha256").hex()

@@ -101,6 +101,16 @@ async def test_cookie_of_another_subdomain_cannot_pose_as_the_session(
     await server.request("/api/v1/audit", headers=[*headers.items(), (b"Cookie", cookie.encode())])
 
 
+async def test_cookie_needs_the_page_key_of_its_login(server: LocalServer) -> None:
+    page = {"X-Waypost-Console": "4711"}
+    cookie = await attempt(server, await allow(server, "ann", admin=True), 200, page)
+
+    for other in (b"1", b"proxy", b"47110", b"", b"\xff"):
+        headers = {b"X-Waypost-Console": other, b"Cookie": cookie.encode()}
+        await server.request("/api/v1/audit", 401, headers=headers)
+    await server.request("/api/v1/audit", headers=page | {"Cookie": cookie})
+
+
 async def test_session_ends_on_expiry_logout_or_rotation(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
