@@ -28,12 +28,15 @@ export const may = {
   writeKeys: (key) => isAdmin() || (key ? coversKey(session.grants, key) : session.grants.keys.length > 0),
 };
 
+/** Returns the secret without which the session cookie is useless. Other ports of this host get only the cookie. */
+const pageKey = () => (localStorage.waypostPageKey ??= crypto.getRandomValues(new Uint32Array(4)).join("-"));
+
 export async function send(method, path, body, timeoutMs = 15000) {
   const response = await fetch(path, {
     method,
     body: body && JSON.stringify(body),
     // The node ignores the session cookie without the first header. The second is for "waypost ui".
-    headers: { "X-Waypost-Console": "1", "X-Waypost-Key": localStorage.waypostKey ?? "open" },
+    headers: { "X-Waypost-Console": pageKey(), "X-Waypost-Key": localStorage.waypostKey ?? "open" },
     signal: AbortSignal.timeout(timeoutMs),
   });
   session.isDemo ||= response.headers.has("x-waypost-demo");
