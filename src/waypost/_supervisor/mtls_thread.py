@@ -13,7 +13,6 @@ from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.settings.options import connect_options
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._net.event_loop import new_event_loop
-from waypost._protocol.native.applications import is_deployed_version
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._proxy.loop_errors import LoopErrors
 from waypost.errors import Invalid
@@ -73,9 +72,6 @@ class ProxyThread:
         if self._inbound is None:
             core = ConsumerCore(options)
             proxy = InboundProxy(core, settings.name, expects_enforcement=self._expects_enforcement)
-            # A deploy enforces a new service at its end. The registry reports it if that fails.
-            if self._expects_enforcement and is_deployed_version(settings.get("version") or ""):
-                proxy.authorizer.await_enforcement()
             self._inbound = Inbound(core, proxy)
 
         await self._inbound.proxy.settled()

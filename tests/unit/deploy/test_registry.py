@@ -17,6 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
+from tests.support import applications
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
@@ -401,6 +402,33 @@ async def test_enforced_service_cannot_start_without_mtls(secured_shop: _Shop) -
         await secured_shop.registry().check({}, ["eu.api"])
 
 
+async def test_new_service_is_enforced_before_it_starts_and_after_a_failure(
+    secured_shop: _Shop,
+) -> None:
+    enforced = secured_shop.server.registry.node.catalog.enforced
+
+    registry = await secured_shop.begin(ENFORCED)
+    assert "eu/api" in enforced
+
+    await registry.restore([])
+    assert "eu/api" in enforced
+
+
+async def test_stopped_service_with_an_accepted_version_is_enforced_last(
+    secured_shop: _Shop,
+) -> None:
+    enforced = secured_shop.server.registry.node.catalog.enforced
+    api = replace(applications.placed("api", "m1"), service="eu/api")
+    record = replace(applications.shop(), programs={"eu.api": api})
+    await secured_shop.registry(ENFORCED).write_record(record, 0, ())
+
+    registry = await secured_shop.begin(ENFORCED)
+    assert not enforced
+
+    assert await registry.finish({}) == Outcome()
+    assert "eu/api" in enforced
+
+
 async def test_enforcement_is_never_forced(secured_shop: _Shop) -> None:
     async with (
         waypost.connect(secured_shop.address, cache_dir=None) as client,
@@ -417,13 +445,13 @@ async def test_file_is_applied_although_removal_and_enforcement_are_refused(
     secured_shop: _Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await secured_shop.deploy(FIRST)
-    registry = await secured_shop.begin(ENFORCED)
-    _keep_identity_in_use(monkeypatch, "eu.db", 60)
 
     async with (
         waypost.connect(secured_shop.address, cache_dir=None) as client,
         client.register("eu/api", host="127.0.0.1", port=9),
     ):
+        registry = await secured_shop.begin(ENFORCED)
+        _keep_identity_in_use(monkeypatch, "eu.db", 60)
         outcome = await registry.finish({})
 
     assert outcome.warnings

@@ -5,7 +5,8 @@ registry stores each entry under a *source*, which is the application's name. To
 entries makes them the source's only entries. A deploy applies these sets:
 
 1. ``prepare``, before any program starts: the stored entries, plus those that the new programs
-   need. The old and the new release both work with them.
+   need. The old and the new release both work with them. It also enforces mutual TLS for the new
+   services that ask for it, which no later set undoes.
 2. ``finish``, after a success: exactly the entries of the file.
 3. ``restore``, after a failure: the stored entries, plus those of the programs that are new now.
 4. ``clear``, for the removal of the application: no entries.
@@ -22,7 +23,13 @@ from msgspec.structs import replace
 
 import waypost
 from waypost._application import differences
-from waypost._client.admin import read_application, read_members, read_status, write_application
+from waypost._client.admin import (
+    read_application,
+    read_members,
+    read_status,
+    request_protection,
+    write_application,
+)
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
@@ -32,6 +39,7 @@ from waypost._deploy.on_machine.entry_client import EntryClient
 from waypost._deploy.on_machine.stages import Entries
 from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.mutual_tls import ProtectionRequest
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,
@@ -64,6 +72,8 @@ class DeployRegistry:
         """The entries of the release's file."""
         self._stored_entries: Entries = {}
         """The entries of the file's source before the deploy, which ``check`` reads."""
+        self._enforced_early = list[str]()
+        """The new services that ``prepare`` has enforced."""
 
     # Before the first change
 
@@ -204,6 +214,29 @@ class DeployRegistry:
 
         # The deploy of another application may have taken a name since the check.
         registry_checks.refuse_foreign_names(self._release, await self._client.diff(entries))
+        await self._enforce_new_services()
+
+    async def _enforce_new_services(self) -> None:
+        """Enforce the services that ask for it, and have neither an accepted version nor instances.
+
+        Any other service may have plaintext callers, or return to a version without mutual TLS. It
+        is enforced by ``finish``.
+        """
+        record = (await self.read_record()).record
+        programs = record.programs.values() if record else ()
+        accepted = {program.service for program in programs if program.machines}
+
+        for service in sorted(set(self._declared_names.values()) - accepted):
+            entry = self._file_entries.get(("services", service))
+            if not isinstance(entry, DeclaredService) or entry.mtls != "enforced":
+                continue
+
+            state = await request_protection(self._server, ProtectionRequest(service))
+            if state.protected or state.unprotected:
+                continue
+            with suppress(Rejected):  # An evicted instance may still serve, as ``finish`` reports.
+                await request_protection(self._server, ProtectionRequest(service, is_enforced=True))
+                self._enforced_early.append(service)
 
     async def restore(self, kept: Collection[str]) -> None:
         """Undo ``prepare``, except for the ``kept`` programs, which are already new."""
@@ -321,9 +354,10 @@ class DeployRegistry:
         except Rejected as error:
             return error.message
 
-        states = await confirmed(self._server, result.enforced, CONFIRM_S)
+        services = sorted({*self._enforced_early, *result.enforced})
+        states = await confirmed(self._server, services, CONFIRM_S)
         unconfirmed = list[str]()
-        for service in result.enforced:
+        for service in services:
             if not report_confirmation(service, states.get(service)):
                 unconfirmed.append(service)
 

@@ -87,6 +87,7 @@ class Authorizer:
         is_settled: An event that is set after the first poll, even if that has failed.
         instance: The id and the incarnation of the instance, once it is registered.
         bypasses: The ports on which other machines can reach the program without the proxy.
+        is_open_to_neighbors: Whether the rules of a deploy should protect the program, but do not.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class Authorizer:
         self.recent_callers = RecentCallers(self.verdict_on, on_new_caller=self.poll_now)
         self.instance: tuple[InstanceId, int] = "", 0
         self.bypasses: tuple[int, ...] = ()
+        self.is_open_to_neighbors = False
 
     @property
     def full_name(self) -> ServiceName:
@@ -154,11 +156,6 @@ class Authorizer:
                 async with asyncio.timeout(_REFRESH_S):
                     await self._next_poll.wait()
             self._have_waited.add(key)
-
-    def await_enforcement(self) -> None:
-        """Do not log that the service is not enforced at first, because that is about to change."""
-        if self._logged_is_enforced is None:
-            self._logged_is_enforced = False
 
     def poll_now(self) -> None:
         self._is_due.set()
@@ -221,6 +218,7 @@ class Authorizer:
             callers=callers,
             bypasses=self.bypasses,
             certificate_age_s=certificate_age_s,
+            is_open_to_neighbors=self.is_open_to_neighbors,
         )
 
     async def _poll(self, certificate_age_s: int) -> None:

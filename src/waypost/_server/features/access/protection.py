@@ -32,7 +32,9 @@ from waypost._protocol.access.mutual_tls import (
 )
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import SetMutualTls
+from waypost._server.catalog.enforcement import ENFORCED_MAX
 from waypost._server.catalog.service_access import may_inspect
+from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import calls_of
 from waypost._server.features.access.inbound_reports import RELAY_NS, InboundReports, Reported
 from waypost._server.features.access.protection_problems import ProtectionProblems
@@ -42,6 +44,7 @@ from waypost._server.registry.auth.principals import (
     effective_identity,
     require,
     require_request,
+    visible_identities,
 )
 from waypost._server.registry.auth.seen_clients import first_lines
 from waypost._server.registry.operations.services import NodeRegistry
@@ -58,6 +61,8 @@ _POLL_S: Final = 0.5
 """The pause between two searches for such a report, each of which reads all instances."""
 _CACHED_MAX: Final = 4_096
 """The number of services at which the cache of stamps is cleared, to bound its memory."""
+_SELF_ENFORCED_MAX: Final = ENFORCED_MAX // 2
+"""The enforced services up to which a proxy can add its own, which leaves room for operators."""
 _LISTED_MAX: Final = 500
 """The maximum number of listed callers, for the verified ones and for the others separately."""
 _IDS_MAX: Final = 100
@@ -121,10 +126,31 @@ class ServiceProtection:
 
         service = report.service
         applied_digest = report.known
+        if report.expects_enforcement and not applied_digest:
+            await self._enforce_if_new(service)
         if (await self._admission(service)).digest == applied_digest:
             return None
         await self._node.barrier()  # The proxy may have a newer admission from another node.
         return await self._admission(service)
+
+    async def _enforce_if_new(self, service: ServiceName) -> None:
+        """Enforce a service that has never run, for a proxy whose file asks for that.
+
+        The proxy listens only once it has an admission, so the service is never open. Its identity
+        needs no grant to operate the service, which has no caller or instance to cut off.
+        """
+        await self._node.barrier()
+        catalog = self._node.catalog
+        if service in catalog.enforced or not _is_new(catalog, service):
+            return
+        if len(catalog.enforced) >= _SELF_ENFORCED_MAX:
+            raise Rejected(
+                f"Too many services are enforced to add {service!r} without an operator. Run "
+                "'waypost apply' with its file."
+            )
+
+        done = await self._registry.write_as_node([SetMutualTls(service, is_enforced=True)])
+        unwrap(done.outcomes[0])
 
     async def _admission(self, service: ServiceName) -> Admission:
         """Return a service's current admission. Its stamps are cached until the callers change."""
@@ -198,7 +224,7 @@ class ServiceProtection:
         for caller in await self._callers(instances, await self._admission(service)):
             is_granted_now = caller.verdict == "no grant" and caller.name in granted
             if caller.verdict != "verified" and not is_granted_now:
-                lines.append(caller_text(caller, service))
+                lines += [caller_text(shown, service) for shown in self._masked([caller])]
 
         if not lines:
             return ""
@@ -255,7 +281,7 @@ class ServiceProtection:
             unreported=unreported[:_IDS_MAX],
             is_expected=any(report.expects_enforcement for report in reports),
             bypasses=sorted(bypasses) if is_shown else None,
-            callers=await self._callers(instances, admission) if is_shown else None,
+            callers=self._masked(await self._callers(instances, admission)) if is_shown else None,
         )
 
     async def state_if_used(self, service: ServiceName) -> Protection | None:
@@ -283,6 +309,16 @@ class ServiceProtection:
         listed = sorted(others.items()) + sorted(verified.items())
         return [SeenCaller(name, verdict, ago_s) for (name, verdict), ago_s in listed]
 
+    def _masked(self, callers: list[SeenCaller]) -> list[SeenCaller]:
+        """Hide the identities that the principal may not see. A plaintext caller has none."""
+        name_of = visible_identities(self._node).name_of
+        return [
+            caller
+            if caller.verdict == "plaintext"
+            else SeenCaller(name_of(caller.name), caller.verdict, caller.ago_s)
+            for caller in callers
+        ]
+
     def _verdict_on(self, caller: ReportedCaller, admission: Admission) -> Verdict | None:
         """Judge a reported caller by the current grants. Return None if it should not be listed."""
         if not caller.stamp:  # The caller has presented no certificate.
@@ -300,6 +336,17 @@ class ServiceProtection:
         if caller.was_verified:
             return None
         return "revoked"
+
+
+def _is_new(catalog: Catalog, service: ServiceName) -> bool:
+    """Return True if a secured registry knows of no present or past instance of a service."""
+    if catalog.mode != "enforced" or catalog.rows(service):
+        return False
+
+    source = catalog.declarations.sources.get(("services", service))
+    if source is not None and source.name in catalog.applications:
+        return False  # Its deploy decides, which also knows the versions that are not running.
+    return not any(service in entry.services() for entry in catalog.history.entries(0, service))
 
 
 def _progress_of(reported: Reported, admission: Admission, digest: bytes) -> _Progress:

@@ -24,7 +24,6 @@ from waypost._protocol.access.mutual_tls import (
     has_mutual_tls,
 )
 from waypost._protocol.problems import NodeProblem
-from waypost._server.catalog.deploys import is_deploying
 from waypost._server.features.access.inbound_reports import RELAY_NS, InboundReports, Reported
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, in_slices, list_cooperatively
@@ -129,8 +128,7 @@ class ProtectionProblems:
                 reported.is_lost or has_mutual_tls(reported.instance) for reported in instances
             )
             is_expected = any(report.expects_enforcement for report in reports)
-            is_due = can_be_enforced and is_expected and not admission.is_enforced
-            if is_due and not self._is_being_deployed(service):
+            if can_be_enforced and is_expected and not admission.is_enforced:
                 unenforced_since_ns[service] = self._unenforced_since_ns.get(
                     service, self._reviewed_ns
                 )
@@ -138,14 +136,6 @@ class ProtectionProblems:
         self._overdue = overdue
         self._behind = behind
         self._unenforced_since_ns = unenforced_since_ns
-
-    def _is_being_deployed(self, service: ServiceName) -> bool:
-        """Return True while a deploy of a service runs, which enforces it as its last step."""
-        catalog = self._node.catalog
-        source = catalog.declarations.sources.get(("services", service))
-        stored = None if source is None else catalog.applications.get(source.name)
-        now_ms = self._node.writes.cluster_ms(self._node.clock())
-        return stored is not None and is_deploying(stored, now_ms)
 
     async def _find_behind(
         self, service: ServiceName, instances: list[Reported], admission: Admission

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 import waypost
-from tests.support.applications import shop
 from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import (
@@ -22,7 +21,7 @@ from tests.support.secured import (
     subject,
 )
 from tests.support.waiting import wait_until
-from waypost._client.admin import request_configuration, request_protection, write_application
+from waypost._client.admin import request_configuration, request_protection
 from waypost._protocol.access import mutual_tls
 from waypost._protocol.access.certificates import generate_key, signing_request
 from waypost._protocol.access.identities import Grants
@@ -346,17 +345,30 @@ async def test_unapplied_file_is_a_problem_after_the_rolling_update(server: Loca
     await wait_until(lambda: not problem(server, "MtlsNotEnforced"))
 
 
-async def test_service_is_not_reported_while_its_deploy_runs(server: LocalServer) -> None:
-    admin = connection_string_for(server)
-    declarations = Apply("shop", services={"orders": DeclaredService()})
-    await request_configuration(admin, ConfigurationRequest("apply", declarations))
-    await write_application(admin, shop(is_deploying=True, stop_ms=600_000), 0, ())
-    await report(server, await allow(server, "orders"), expects_enforcement=True)
-    await asyncio.sleep(120)
-    assert not problem(server, "MtlsNotEnforced")
+async def first_admission(server: LocalServer, service: str, *, expects: bool = True) -> bool:
+    """Poll as a proxy does before it listens, and return True if the service is enforced."""
+    token = await allow(server, f"{service}-{expects}", register=(service,))
+    first = InboundReport(service, b"", expects_enforcement=expects)
+    admission = mutual_tls.decode_admission(await send(server, token, wire.ADMISSION, first))
+    assert admission is not None
+    return admission.is_enforced
 
-    await write_application(admin, shop(deploy=2), 1, ())
-    assert "Anyone can call orders" in await begins_after_a_minute(server, "MtlsNotEnforced")
+
+async def test_new_service_is_enforced_in_its_first_admission(server: LocalServer) -> None:
+    assert not await first_admission(server, "db", expects=False)
+    assert await first_admission(server, "db")
+    assert "db" in server.node.catalog.enforced
+
+
+@pytest.mark.parametrize("is_restarting", [False, True])
+async def test_service_that_has_served_plaintext_does_not_enforce_itself(
+    server: LocalServer, is_restarting: bool
+) -> None:
+    if is_restarting:
+        await server.registry.write([Deregister("orders", "o-1")])
+        assert not server.node.catalog.rows("orders")
+
+    assert not await first_admission(server, "orders")
 
 
 async def test_enforcement_waits_for_a_first_report(server: LocalServer) -> None:
