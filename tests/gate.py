@@ -121,7 +121,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged",),
     "system/cli/test_main.py": ("test_module_entry_point_prints_the_version",),
-    "system/console/test_login.py": ("test_viewer_sees_every_view_behind_a_proxy",),
+    "system/console/test_login.py": (
+        "test_cookie_that_another_port_receives_is_useless",
+        "test_viewer_sees_every_view_behind_a_proxy",
+    ),
     # The second demo runs real clients of DNS, Consul, Eureka, Nacos and xDS.
     "system/cli/test_demo.py": (
         "test_demo_passes_and_cleans_up[default]",
