@@ -46,7 +46,7 @@ def audit(since: float, seen: bool, compare: bool, server: str) -> int | None:
     """Show the audit log of one node.
 
     The audit log records every write made with a token. Once authentication is enforced, it
-    records all writes.
+    records all writes. In JSON, a write that was not carried out has its error code in 'refused'.
 
     \b
     Exit codes: 0 success, 5 --compare found differences.
@@ -69,7 +69,7 @@ async def _audit(ago_ms: int, kind: int, server: str) -> int:
                 click.echo(visible_json(text))
 
     if output.is_for_people():
-        last = "COUNT" if kind == wire.ACCESS_LOG else "ERROR"
+        last = "COUNT" if kind == wire.ACCESS_LOG else "OUTCOME"
         output.print_table(("TIME", "ACTOR", "ADDRESS", "PROTOCOL", "EVENT", "DETAILS", last), rows)
     return exits.OK
 
@@ -84,7 +84,8 @@ def _rows_of(entry: dict[str, Any], kind: int) -> list[tuple[str, ...]]:
 
 def _event_cells(event: dict[str, object]) -> tuple[str, str, str]:
     details = [f"{name}={value}" for name, value in event.items() if name not in _OWN_COLUMNS]
-    return str(event["what"]), " ".join(details), str(event.get("refused", ""))
+    outcome = f"refused ({event['refused']})" if "refused" in event else "done"
+    return str(event["what"]), " ".join(details), outcome
 
 
 async def _compare(ago_ms: int, server: str) -> int:

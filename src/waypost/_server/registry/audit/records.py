@@ -2,7 +2,8 @@
 
 A record is a JSON object for one command or one changed declaration, such as
 ``{"what": "drop-key", "key": "config/a"}``. Only selected fields are copied into it, so that it
-contains no secrets.
+contains no secrets. The record of a write that was not carried out has its error code in
+``refused``.
 """
 
 import re
@@ -15,11 +16,12 @@ from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.commands import (
     Apply,
     Command,
+    DropKey,
     ObtainToken,
-    Operation,
     Outcome,
     Override,
     PutApplication,
+    PutKey,
     Refused,
     Register,
     SetRouting,
@@ -33,6 +35,8 @@ from waypost._protocol.native.declarations import (
     key_text,
 )
 from waypost._protocol.routing.rules import RoutingRule, event_of, witnesses_of
+from waypost._server.catalog.transactions import decode_transacted
+from waypost.errors import Rejected
 
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 """Matches the boundaries between the words of a class name such as ``SetHealth``."""
@@ -64,7 +68,7 @@ class _Registration(msgspec.Struct, gc=False, omit_defaults=True):
 Record = _Registration | dict[str, Any]
 
 
-def command_record(command: Command | Operation, outcome: Outcome) -> Record:
+def command_record(command: Command, outcome: Outcome) -> Record:
     """Build the audit record for a command, including the error code if it was rejected."""
     if type(command) is Register and type(outcome) is int:
         # A successful registration is the most common write, and this path is about ten times
@@ -87,9 +91,11 @@ def command_record(command: Command | Operation, outcome: Outcome) -> Record:
 
     fields: dict[str, Any] = {"what": _name_of(type(command))}
     if isinstance(command, Transact):
-        # A refusal is recorded for the whole transaction, so each operation gets the neutral
-        # outcome 0.
-        fields["operations"] = [command_record(operation, 0) for operation in command.operations]
+        # A transaction succeeds or fails as a whole, so its operations have no refusals.
+        fields["operations"] = [
+            {"what": _name_of(type(operation))} | _logged_fields(operation)
+            for operation in command.operations
+        ]
     elif isinstance(command, Override):
         fields |= _override_fields(command)
     elif isinstance(command, SetRouting):
@@ -101,9 +107,22 @@ def command_record(command: Command | Operation, outcome: Outcome) -> Record:
     elif isinstance(command, ObtainToken):
         fields["holder"] = command.holder
 
-    if isinstance(outcome, Refused):
-        fields["refused"] = outcome.code
+    if refusal := _refusal_of(command, outcome):
+        fields["refused"] = refusal
     return fields | _logged_fields(command)
+
+
+def _refusal_of(command: Command, outcome: Outcome) -> str:
+    """Return the error code of a command that was not carried out, or else ""."""
+    if isinstance(outcome, Refused):
+        return outcome.code
+
+    # These commands report a failed condition, such as a revision or a lock, in their result.
+    if isinstance(command, Transact) and isinstance(outcome, bytes):
+        has_failed = bool(decode_transacted(outcome).missed)
+    else:
+        has_failed = isinstance(command, PutKey | DropKey) and outcome == 0
+    return Rejected.code if has_failed else ""
 
 
 def _override_fields(command: Override) -> dict[str, Any]:

@@ -26,10 +26,12 @@ export async function show({ skipped }, { status }) {
           : t("no token", "没有令牌"),
     each.instances,
   ];
-  const deed = ({ what, ...fields }) =>
+  const deed = ({ what, refused, ...fields }) =>
     h(
       "div",
       h("strong", what),
+      " ",
+      refused ? h("span.bad", `${t("refused", "被拒绝")} (${refused})`) : t("done", "已完成"),
       h("small", JSON.stringify(fields).slice(1, -1).replaceAll('"', "").replaceAll(",", ", ")),
     );
   const line = (each) => [
