@@ -174,7 +174,7 @@ class _Delivery(msgspec.Struct, frozen=True):
     "--viewer",
     is_flag=True,
     help="Grant read-only access to all services, the cluster and the audit log, but not to keys "
-    "or backups.",
+    "or backups. With --namespace, it covers only that namespace.",
 )
 @click.option(
     "--admin", is_flag=True, help="Grant all permissions, including managing other identities."

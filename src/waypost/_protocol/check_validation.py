@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from waypost._net.host_port import parse_host_port
-from waypost._protocol.health_checks import Check, NodeEntry, NodeName
+from waypost._protocol.health_checks import Check, NodeEntry, NodeName, masked_url
 from waypost.errors import Invalid
 from waypost.model import InstanceId, ServiceName, validate_instance_id, validate_service
 from waypost.model._limits import (
@@ -194,7 +194,8 @@ def _validate_target(check: Check) -> None:
 
     if not is_valid:
         raise Invalid(
-            f"The target {target[:80]!r} is not valid for a check of kind {kind!r}. {remedy}",
+            f"The target {masked_url(target)[:80]!r} is not valid for a check of kind {kind!r}. "
+            f"{remedy}",
             field="check.target",
         )
 

@@ -15,9 +15,11 @@ This module uses no clock and performs no I/O. ``check_validation`` has the rule
 """
 
 import contextlib
+import re
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final, Literal
+from urllib.parse import unquote_plus
 
 import msgspec
 
@@ -303,3 +305,38 @@ def cut_output(output: str) -> str:
     if len(output) * 4 <= OUTPUT_BYTES_MAX:  # A character has at most four bytes.
         return output
     return output.encode("utf-8", "replace")[:OUTPUT_BYTES_MAX].decode("utf-8", "ignore")
+
+
+# The secrets in the URL of a check
+
+_MASK: Final = "***"
+_USERINFO: Final = re.compile(r"(?<=//)(?:([^/?#@:]*:)|)([^/?#]*)(?=@)")
+"""Matches ``user:password`` or a lone token before the host. It captures ``user:`` and the rest."""
+_SECRET_CHARS_MIN: Final = 8
+"""The length from which a value is masked wherever it occurs. A shorter one occurs by chance."""
+
+
+def masked_url(url: str) -> str:
+    """Return a URL without its password and its query, which may hold credentials."""
+    start, mark, query = url.partition("?")
+    return _USERINFO.sub(rf"\1{_MASK}", start, count=1) + mark + (_MASK if query else "")
+
+
+def without_url_secrets(text: str, url: str) -> str:
+    """Mask the password and the query of ``url`` in a text, such as a response that quotes them."""
+    start, _, query = url.partition("?")
+    userinfo = _USERINFO.search(start)
+    if not query and not userinfo:
+        return text
+
+    text = text.replace(url, masked_url(url))
+    values = [pair.partition("=")[2] or pair for pair in query.split("&")]
+    if query:
+        text = text.replace(f"?{query}", f"?{_MASK}")
+    if userinfo:
+        values.append(userinfo[2])
+
+    for value in sorted({*values, *map(unquote_plus, values)}, key=len, reverse=True):
+        if len(value) >= _SECRET_CHARS_MIN:
+            text = text.replace(value, _MASK)
+    return text

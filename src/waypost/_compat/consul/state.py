@@ -156,7 +156,8 @@ class ConsulState:
             namespace,
             catalog.shows_checks(service),
             catalog.shows_checks(_NODE_CHECKS),
-            catalog.shows_check_results(),
+            catalog.shows_check_results(service),
+            catalog.shows_check_results(_NODE_CHECKS),
             catalog.shows(_ALL_SERVICES),
         )
 

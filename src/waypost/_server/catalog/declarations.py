@@ -39,6 +39,7 @@ from waypost._protocol.native.declarations import (
 )
 from waypost._server.catalog import enforcement, identities, trust_rules
 from waypost._server.catalog.permissions import may_declare
+from waypost._server.catalog.service_access import may_view
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource
 from waypost.errors import Denied, Invalid, Rejected
@@ -57,7 +58,9 @@ class Applicant(NamedTuple):
     grants: Grants
 
     def may_read(self, key: EntryKey) -> bool:
-        return self.grants.viewer or may_declare(self.grants, key)
+        kind, name = key
+        service = name if kind in NAMED_KINDS else ""
+        return may_view(self.grants, service) or may_declare(self.grants, key)
 
     def source_of(self, command: Apply) -> EntrySource:
         return EntrySource(command.source, command.namespace, self.identity)

@@ -16,6 +16,7 @@ from waypost._server.catalog.service_access import (
     may_report_calls,
     may_see,
     may_see_checks,
+    may_view,
 )
 from waypost.model import ServiceName
 
@@ -34,6 +35,10 @@ def _always(_: Grants, __: ServiceName) -> bool:
 
 def _is_viewer(grants: Grants, _: ServiceName) -> bool:
     return grants.viewer
+
+
+def _views_everything(grants: Grants, _: ServiceName) -> bool:
+    return may_view(grants, "")
 
 
 def _may_run_agent(grants: Grants, node: NodeName) -> bool:
@@ -82,10 +87,11 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.AGENT_ACCOUNT: _may_run_agent,
     wire.AGENT_DNS: _may_run_agent,
     wire.AGENT_TUNNEL: _may_run_agent,
+    # A viewer with a namespace gets only that part of the audit log.
     wire.AUDIT: _is_viewer,
-    wire.ACCESS_LOG: _is_viewer,
+    wire.ACCESS_LOG: _views_everything,
     # The operations of these requests that change something also check for an admin.
-    wire.CLUSTER: _is_viewer,
+    wire.CLUSTER: _views_everything,
     wire.ACCESS: lambda grants, _: grants.viewer or bool(grants.deploy),
 }
 """The authorization rule for each kind of request.

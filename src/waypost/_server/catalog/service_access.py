@@ -1,7 +1,8 @@
 """Decide what an identity's grants allow it to do with a service.
 
 The grants ``lookups``, ``register`` and ``operate`` are lists of service name patterns, and
-``viewer`` is a flag. Any one of the listed grants is enough:
+``viewer`` is a flag. It covers the identity's namespace, or everything if the identity has none.
+Any one of the listed grants is enough:
 
 ==================================== ====================================================
 To                                   an identity needs
@@ -28,9 +29,23 @@ from waypost._protocol.access.identities import (
 from waypost.model import ServiceName, namespace_of
 
 
+def may_view(grants: Grants, service: ServiceName) -> bool:
+    """Return True if the grant ``viewer`` covers a service."""
+    return grants.viewer and (not grants.namespace or grants.namespace == namespace_of(service))
+
+
+def viewed_namespace(grants: Grants) -> str:
+    """Return the namespace to which the grant ``viewer`` is limited, or "" if it is not."""
+    return grants.namespace if grants.viewer and not grants.admin else ""
+
+
 def may_see(grants: Grants, service: ServiceName) -> bool:
     """Return True if the grants allow reading a service's instances."""
-    return grants.viewer or covers_service(grants.lookups, service) or may_change(grants, service)
+    return (
+        covers_service(grants.lookups, service)
+        or may_view(grants, service)
+        or may_change(grants, service)
+    )
 
 
 def may_report_calls(grants: Grants, service: ServiceName) -> bool:
@@ -40,7 +55,7 @@ def may_report_calls(grants: Grants, service: ServiceName) -> bool:
 
 def may_see_checks(grants: Grants, service: ServiceName) -> bool:
     """Return True if the grants allow reading health checks, which may contain passwords."""
-    return grants.viewer or may_change(grants, service)
+    return may_view(grants, service) or may_change(grants, service)
 
 
 def may_change(grants: Grants, service: ServiceName) -> bool:
@@ -50,7 +65,7 @@ def may_change(grants: Grants, service: ServiceName) -> bool:
 
 def may_inspect(identity: Identity, service: ServiceName) -> bool:
     """Return True if the identity may see who calls a service and who has changed it."""
-    return identity.grants.viewer or may_operate(identity, service)
+    return may_view(identity.grants, service) or may_operate(identity, service)
 
 
 def may_operate(identity: Identity, service: ServiceName) -> bool:
@@ -59,7 +74,9 @@ def may_operate(identity: Identity, service: ServiceName) -> bool:
 
 
 def may_see_namespace(grants: Grants, namespace: str) -> bool:
-    """Return True if a pattern allows reading every service of a namespace."""
+    """Return True if the grants allow reading every service of a namespace."""
+    if grants.viewer and grants.namespace in ("", namespace):
+        return True
     return covers_namespace(grants.lookups + grants.register + grants.operate, namespace)
 
 
@@ -67,7 +84,7 @@ def sees_one_namespace(grants: Grants) -> bool:
     """Return True if the grants show every service of their own namespace, and no other."""
     patterns = grants.lookups + grants.register + grants.operate
     return (
-        not (grants.admin or grants.viewer)
+        not (grants.admin or may_view(grants, ""))
         and may_see_namespace(grants, grants.namespace)
         and all(namespace_of(pattern) == grants.namespace for pattern in patterns)
     )

@@ -238,7 +238,7 @@ class Catalog:
         """
         return (name,)
 
-    def shows_check_results(self) -> bool:
+    def shows_check_results(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Return True if the client may see the target and the output of every health check."""
         return True
 

@@ -6,6 +6,7 @@ from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.versions import Build
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.runtime.problems import Shows
@@ -18,6 +19,7 @@ def status_of(
     *,
     names_clients: bool,
     shows: Shows,
+    identities: VisibleIdentities,
     http_port: int,
     https_port: int,
 ) -> NodeStatus:
@@ -59,7 +61,7 @@ def status_of(
         https_port=https_port,
         http_port=http_port,
         has_users_certificate=node.settings.has_users_certificate,
-        without_token=_anonymous_grants(node.catalog),
+        without_token=_anonymous_grants(node.catalog, identities),
         cluster_version=node.catalog.version,
         builds=builds,
         site=sites.own_name if sites else "",
@@ -67,7 +69,7 @@ def status_of(
     )
 
 
-def _anonymous_grants(catalog: Catalog) -> list[str]:
+def _anonymous_grants(catalog: Catalog, visible: VisibleIdentities) -> list[str]:
     table = catalog.identities
     if not table.is_enforced:
         return []
@@ -76,5 +78,5 @@ def _anonymous_grants(catalog: Catalog) -> list[str]:
     for name in WITHOUT_TOKEN:
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is not None:
-            texts.append(f"{identity.name} may {grants_text(identity.grants)}")
+            texts.append(f"{identity.name} may {grants_text(visible.grants_of(identity.grants))}")
     return texts

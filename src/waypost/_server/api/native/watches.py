@@ -120,7 +120,7 @@ class NativeWatches:
         options = WatchOptions(
             confirms=True,
             send_request=watch.request_confirmation,
-            sees_by=principal is not None and principal.sees_authors(service),
+            sees_by=None if principal is None else principal.sees_authors(service),
             may_be_ahead=bool(self._node.native_addresses),
             holds_other_sites=request.holds_other_sites,
         )

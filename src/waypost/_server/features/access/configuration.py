@@ -31,10 +31,13 @@ from waypost._protocol.native.declarations import (
     key_text,
 )
 from waypost._server.catalog.declarations import Applicant, applicant_of, plan
+from waypost._server.catalog.service_access import viewed_namespace
 from waypost._server.features.access.configuration_views import (
     describe_changes,
     export,
+    may_review,
     shown_entry,
+    with_visible_identities,
 )
 from waypost._server.features.access.configuration_warnings import (
     evidence_warnings,
@@ -46,7 +49,7 @@ from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.service_certificates import require_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.checks.webhooks import Webhooks
-from waypost._server.registry.auth.principals import PRINCIPAL, origin_of
+from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, visible_identities
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import error_of, unwrap
 from waypost._server.runtime.chunking import cooperatively
@@ -128,15 +131,19 @@ class ConfigurationOperations:
         applicant = applicant_of(self._node.catalog, principal.identity.name if principal else "")
 
         if request.action == "export":
-            return await export(self._node.catalog, applicant, request.configuration.namespace)
-        if request.action == "diff":
-            return await self._diff(request, applicant)
-        return await self._apply(request, applicant)
+            result = await export(self._node.catalog, applicant, request.configuration.namespace)
+        elif request.action == "diff":
+            result = await self._diff(request, applicant)
+        else:
+            result = await self._apply(request, applicant)
+        return with_visible_identities(result, visible_identities(self._node))
 
     async def _diff(
         self, request: ConfigurationRequest, applicant: Applicant
     ) -> ConfigurationResult:
         """Return the changes that an apply would make, and the reason why it would be refused."""
+        if viewed_namespace(applicant.grants):
+            return await self._diff_in_namespace(request.configuration, applicant)
         if applicant.grants.viewer:
             # A viewer sees the changes that an admin would make. ``_check_writes`` is skipped,
             # because it would judge them by the viewer's own rights.
@@ -149,6 +156,28 @@ class ConfigurationOperations:
 
         refusal = "" if request.anyway else await self._refusal_of(command, changes)
         return replace(result, refusal=refusal) if refusal else result
+
+    async def _diff_in_namespace(
+        self, configuration: Apply, applicant: Applicant
+    ) -> ConfigurationResult:
+        """Return the changes that an admin would make in the namespace of a viewer.
+
+        The result has no refusal, because that lists the clients of all namespaces.
+        """
+        catalog = self._node.catalog
+        as_admin = Applicant(applicant.identity, Grants(admin=True))
+        for (kind, written_name), written in configuration.entries().items():
+            with _naming_entry((kind, written_name)):
+                name, entry = validate_entry(written_name, written)
+            if not may_review(catalog, applicant, (kind, name), entry):
+                raise Denied(
+                    f"{key_text((kind, name))}: The entry is outside the namespace "
+                    f"{applicant.grants.namespace!r}. Use a viewer without a namespace."
+                )
+
+        command, changes, result = await self._plan(configuration, as_admin)
+        changes = [change for change in changes if may_review(catalog, applicant, change.key, None)]
+        return replace(describe_changes(catalog, command, changes), warnings=result.warnings)
 
     async def _apply(
         self, request: ConfigurationRequest, applicant: Applicant

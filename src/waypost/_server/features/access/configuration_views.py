@@ -6,6 +6,9 @@ set of files that declares it. The *applicant* is the identity that sends the re
 
 from typing import Final
 
+from msgspec.structs import replace
+
+from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationResult
 from waypost._protocol.native.declarations import (
@@ -17,6 +20,7 @@ from waypost._protocol.native.declarations import (
 )
 from waypost._server.catalog.declarations import Applicant, stored_entry, stored_keys
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import namespace_of
 
@@ -78,3 +82,27 @@ def shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry 
     """
     entry = stored_entry(catalog, key, wanted)
     return entry.without_secrets if isinstance(entry, DeclaredService) else entry
+
+
+def may_review(catalog: Catalog, viewer: Applicant, key: EntryKey, wanted: Entry | None) -> bool:
+    """Return True if a viewer with a namespace may compare an entry with the stored one."""
+    kind, _ = key
+    if kind != "identities":
+        return viewer.may_read(key)
+    entries = wanted, stored_entry(catalog, key, wanted)
+    namespace = viewer.grants.namespace
+    return all(entry.namespace == namespace for entry in entries if isinstance(entry, Grants))
+
+
+def with_visible_identities(
+    result: ConfigurationResult, visible: VisibleIdentities
+) -> ConfigurationResult:
+    """Hide the owners of entries, and the names in grants, that the applicant may not see."""
+    changes = [
+        change
+        if change.owner is None or visible.shows(change.owner.identity)
+        else replace(change, owner=replace(change.owner, identity=HIDDEN))
+        for change in result.changes
+    ]
+    grants = {name: visible.grants_of(each) for name, each in result.stored.identities.items()}
+    return replace(result, changes=changes, stored=replace(result.stored, identities=grants))

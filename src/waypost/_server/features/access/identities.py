@@ -30,6 +30,7 @@ from waypost._protocol.native.commands import (
     PutTrustRule,
 )
 from waypost._server.catalog.denials import denied
+from waypost._server.catalog.service_access import viewed_namespace
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.access_loss import Loss
 from waypost._server.features.access.admin_requests import (
@@ -42,8 +43,14 @@ from waypost._server.features.access.admin_requests import (
 from waypost._server.features.access.in_use import InUseCheck
 from waypost._server.features.access.security_mode import SecurityMode
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.registry.audit.excerpt import excerpt
 from waypost._server.registry.audit.trail import time_text
-from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    effective_identity,
+    identity_grants,
+    visible_identities,
+)
 from waypost._server.registry.auth.token_expiry import ends_in_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
@@ -135,10 +142,13 @@ class IdentityOperations:
         # Once the registry enforces grants, also list the built-in identities (``IMPLIED``), which
         # exist without being stored.
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
+        # A viewer with a namespace sees its identities, and none of the cluster's trust rules.
+        namespace = viewed_namespace(effective_identity(PRINCIPAL.get()).grants)
+        rules = [] if namespace else oldest_first(table.rules.values())
         views = [
             self._view(identity)
             for name, identity in sorted(known.items())
-            if request.name in ("", name)
+            if request.name in ("", name) and namespace in ("", identity.grants.namespace)
         ]
         return AccessState(
             is_enforced=table.is_enforced,
@@ -148,7 +158,7 @@ class IdentityOperations:
             mode=node.catalog.mode,
             sent_to=list(result.sent_to),
             addresses=self._addresses(),
-            rules=[rule.without_catalog_state for rule in oldest_first(table.rules.values())],
+            rules=[rule.without_catalog_state for rule in rules],
             keys_failure=result.keys_failure,
             ended=result.ended,
             warning=result.warning,
@@ -226,7 +236,11 @@ class IdentityOperations:
                 "a node that has one, if there is any (see docs/how-to/security.md#audit-log)."
             )
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
-        return trail.access_log(since) if of_this_node else trail.lines(since)
+        if of_this_node:
+            return trail.access_log(since)
+        if namespace := viewed_namespace(effective_identity(PRINCIPAL.get()).grants):
+            return excerpt(trail.lines(since), namespace, visible_identities(self._node))
+        return trail.lines(since)
 
     async def purge_revoked(self) -> None:
         """Remove the resources of the identities that have lost their trust rule."""
@@ -372,7 +386,7 @@ class IdentityOperations:
         left_ms = ends_in_ms(self._node, identity)
         return IdentityView(
             name=identity.name,
-            grants=identity.grants,
+            grants=visible_identities(self._node).grants_of(identity.grants),
             tokens=len(identity.credentials),
             ends_in_ms=left_ms,
             instances=self._node.catalog.owners.total_of(identity.name).instances,

@@ -8,7 +8,6 @@ validates the new address.
 A response never uses more memory than ``HEAD_BYTES_MAX`` plus the truncated body.
 """
 
-import re
 from base64 import b64encode
 from typing import Final
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoin, urlsplit
@@ -19,7 +18,7 @@ from waypost._net.http.h1_responses import ResponseReader
 from waypost._net.http.stream import Response
 from waypost._protocol.calls.call_target import PROBE_HEADER
 from waypost._protocol.check_validation import validate_check
-from waypost._protocol.health_checks import Check, CheckStatus
+from waypost._protocol.health_checks import Check, CheckStatus, masked_url, without_url_secrets
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost.errors import Invalid
 from waypost.model._limits import OUTPUT_BYTES_MAX
@@ -50,8 +49,6 @@ Any other header may hold a credential, as ``X-Api-Key`` does.
 """
 _URL_SAFE: Final = "!#$%&'()*+,/:;=?@[]~"
 """The characters that ``quote`` must keep, because they are valid in a URL."""
-_PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
-"""Matches ``user:password`` in ``scheme://user:password@host``, and captures the user."""
 
 
 def request_of(check: Check) -> bytes:
@@ -102,12 +99,8 @@ def _configured_host(check: Check) -> str | None:
 
 
 def shown(check: Check) -> str:
-    """Format the check's method and URL for display, with any password masked."""
-    return f"HTTP {check.method} {_without_password(check.target)}"
-
-
-def _without_password(url: str) -> str:
-    return _PASSWORD.sub(r"\1:***", url)
+    """Format the check's method and URL for display, with the password and the query masked."""
+    return f"HTTP {check.method} {masked_url(check.target)}"
 
 
 def status_of(code: int) -> CheckStatus:
@@ -197,7 +190,7 @@ class HttpResponseReader:
         locations = [value for name, value in head.headers if name.lower() == b"location"]
         location = locations[-1].decode("utf-8", "replace").strip() if locations else ""
         if location and code in _REDIRECTS:
-            text += f" Location: {_without_password(location)[:500]}"
+            text += f" Location: {masked_url(location)[:500]}"
             if check.follow_redirects:
                 elsewhere = _redirected(check, code, location)
 
@@ -210,7 +203,9 @@ class HttpResponseReader:
 
         if advice:  # It precedes the body, because most displays shorten the output.
             text += f" - {advice}"
-        text += f" Output: {self._body.decode('utf-8', 'replace')}"
+        # An error page often quotes the request.
+        body = without_url_secrets(self._body.decode("utf-8", "replace"), check.target)
+        text += f" Output: {body}"
         return ProbeResult(
             status_of(code),
             text,

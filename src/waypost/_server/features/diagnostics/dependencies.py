@@ -138,7 +138,7 @@ class Dependencies:
     async def calls(self, service: str) -> SampledCalls:
         """Return recent load-balancing decisions for a service, the newest first."""
         if not principal_may_inspect(service):
-            # This raises ``Denied``. ``CLUSTER`` needs a viewer, who may inspect every service.
+            # This raises ``Denied``. Whoever may view the cluster may inspect every service.
             require_request(wire.CLUSTER, "view the calls to", service)
 
         reports = await self._reports.gather("calls", service)

@@ -30,6 +30,7 @@ from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.routing.rules import Split, split_of
 from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.service_access import viewed_namespace
 from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.dependencies import Dependencies
@@ -49,11 +50,17 @@ from waypost._server.features.diagnostics.visibility import (
     consumer_names,
     is_in_namespace,
     principal_may_inspect,
+    with_visible_authors,
 )
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.series import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import service_traffic, traffic_list, traffic_metrics
-from waypost._server.registry.auth.principals import PRINCIPAL, effective_identity, require_request
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    effective_identity,
+    require_request,
+    visible_identities,
+)
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.services import NodeRegistry
@@ -119,9 +126,10 @@ class Diagnostics:
         visible = self._registry.visible().catalog
         shows = visible.shows if request.service else self._shows_in(request.namespace)
         page = await past.changes_of(catalog.history, request, shows, principal_may_inspect)
-        return await past.with_rules(
+        page = await past.with_rules(
             page, catalog.rule_history, request, shows, principal_may_inspect
         )
+        return with_visible_authors(page, visible_identities(self._node))
 
     async def service_at(self, service: str, time_ms: int) -> PastService:
         self._admit_history_query(service)
@@ -144,7 +152,7 @@ class Diagnostics:
             self._registry.visible().catalog.shows,
             principal_may_inspect,
         )
-        return page.splits
+        return with_visible_authors(page, visible_identities(self._node)).splits
 
     def _shows_in(self, namespace: str) -> Callable[[str], bool]:
         """Return a test for the services of a namespace that the principal may see."""
@@ -233,10 +241,12 @@ class Diagnostics:
         return ProgramList([health] if health else [])
 
     async def applications(self) -> ApplicationList:
-        """Return the programs of all deployed applications, by machine."""
+        """Return the programs of the deployed applications that a viewer may see, by machine."""
         self._node.admit("list")
-        require_request(wire.CLUSTER, "view the deployed applications")
-        return await in_slices(self._placements.list_applications())
+        namespace = viewed_namespace(effective_identity(PRINCIPAL.get()).grants)
+        if not namespace:
+            require_request(wire.CLUSTER, "view the deployed applications")
+        return await in_slices(self._placements.list_applications(namespace))
 
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""
@@ -247,12 +257,13 @@ class Diagnostics:
         crash = self._missing.crash_of(service)
         declared = self._node.catalog.declarations.services.get(service)
         may_inspect = principal_may_inspect(service)
+        called_by = visible_identities(self._node).name_of(self._missing.caller_of(service))
 
         return ServiceDetails(
             health=health,
             declared=declared.anonymous() if declared else None,
             crashed_id=crash.id if crash else "",
-            called_by=self._missing.caller_of(service) if may_inspect else "",
+            called_by=called_by if may_inspect else "",
             problems=self._node.problems.of_service(service, with_private=may_inspect),
             may_inspect=may_inspect,
             versions=await self._rollouts.versions(service),

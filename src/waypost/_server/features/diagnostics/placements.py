@@ -16,7 +16,11 @@ from collections import defaultdict
 from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
-from waypost._protocol.native.applications import environment_of, machine_of_instance
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    environment_of,
+    machine_of_instance,
+)
 from waypost._protocol.native.placements import ApplicationHealth, ApplicationList
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.losses import Losses
@@ -29,6 +33,7 @@ from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.problems import Shows, listed
+from waypost.model import namespace_of
 
 _MESSAGES: Final = {
     "ReplicaMissing": (
@@ -82,12 +87,18 @@ class PlacementStates:
         node.problems.add(self._problems, is_private=True)
         node.problems.common_cause = self._common_cause
 
-    def list_applications(self) -> Steps[ApplicationList]:
-        """Return the states of all applications, but of a removed one only while it still runs."""
+    def list_applications(self, namespace: str = "") -> Steps[ApplicationList]:
+        """Return the states of all applications, but of a removed one only while it still runs.
+
+        With a namespace, return only those whose programs are all in it.
+        """
         catalog = self._node.catalog
         applications = list[ApplicationHealth]()
 
         for _, stored in sorted(catalog.applications.items()):
+            if namespace and _namespaces_of(stored.record) != {namespace}:
+                continue
+
             now_ms = self._node.writes.cluster_ms(self._node.clock())
             comparison = Comparison(catalog, self._losses, self._has_lost_paths, stored, now_ms)
             application = yield from comparison.application()
@@ -181,6 +192,11 @@ class PlacementStates:
 
     def _problems(self) -> list[NodeProblem]:
         return [] if self._node.is_cut_off else self._latest_problems
+
+
+def _namespaces_of(record: ApplicationRecord) -> set[str]:
+    of_programs = {namespace_of(program.service) for program in record.programs.values()}
+    return of_programs or {environment_of(record.source)}
 
 
 def _problems_of(

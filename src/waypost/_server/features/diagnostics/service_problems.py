@@ -20,6 +20,7 @@ from waypost._protocol.reports.statuses import CONNECT, NO_INSTANCE
 from waypost._server.features.diagnostics.failures import explain_dependencies
 from waypost._server.features.diagnostics.states import Judgment, Reason
 from waypost._server.features.traffic.reports import Traffic
+from waypost._server.registry.auth.principals import visible_identities
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.problems import Shows, per_service
@@ -251,9 +252,11 @@ class ServiceProblems:
     def _call_problems(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
         """Yield the problems of the services whose calls fail."""
         notes = dict[ServiceName, str]()
+        shows_identity = visible_identities(self._node).shows
         for service, identity in self._traffic.call_health.failing.items():
             if shows(service):
-                notes[service] = f"(reported by {identity})" if with_private and identity else ""
+                is_named = with_private and identity and shows_identity(identity)
+                notes[service] = f"(reported by {identity})" if is_named else ""
 
         message = "The calls to {0} fail."
         problems = per_service(

@@ -48,6 +48,7 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.needs import LIST, Needs
+from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.queue import WriteQueue
@@ -176,16 +177,22 @@ class Principal:
         """The namespace, the admin grant and ``is_limited``. A change requires a reconnect."""
         return self.identity.grants.namespace, self.identity.grants.admin, self.is_limited
 
-    def sees_authors(self, service: ServiceName) -> bool:
-        """Return True if the principal may inspect all changes that a watch shows to it.
+    def sees_authors(self, service: ServiceName) -> Callable[[str], bool] | None:
+        """Return a test for the authors that a watch may name, or None if it may name none.
 
         ``service`` is the watched service, or "" for a watch of all services.
         """
         grants = self.identity.grants
         if not service and self.is_limited and sees_one_namespace(grants):
             # Such a watch shows only the services of the principal's namespace.
-            return covers_namespace(grants.operate, grants.namespace)
-        return may_inspect(self.identity, service)
+            is_allowed = grants.viewer or covers_namespace(grants.operate, grants.namespace)
+        else:
+            is_allowed = may_inspect(self.identity, service)
+        return self._shows_identity if is_allowed else None
+
+    def _shows_identity(self, name: str) -> bool:
+        table = self._writes.catalog.identities
+        return VisibleIdentities(table, effective_identity(self)).shows(name)
 
     def copy(self) -> "Principal":
         """Return a copy whose identity can change independently."""
@@ -424,6 +431,11 @@ def effective_identity(principal: Principal | None) -> Identity:
     The result does not show that a client has authenticated.
     """
     return principal.identity if principal is not None and principal.is_limited else _OPERATOR
+
+
+def visible_identities(node: Node) -> VisibleIdentities:
+    """Return the identities that the current principal may see."""
+    return VisibleIdentities(node.catalog.identities, effective_identity(PRINCIPAL.get()))
 
 
 def identity_name(principal: Principal | None) -> str:

@@ -30,6 +30,7 @@ from waypost._server.catalog.service_access import may_inspect
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, effective_identity
+from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.metrics import MetricSources
 from waypost._server.registry.node import Node
@@ -269,6 +270,7 @@ class NodeRegistry:
             self.cluster_version.builds(),
             names_clients=may_inspect(identity, ""),
             shows=partial(may_request, identity, wire.RESOLVE),
+            identities=VisibleIdentities(self.node.catalog.identities, identity),
             http_port=self.port_of("http"),
             https_port=self.port_of("https"),
         )

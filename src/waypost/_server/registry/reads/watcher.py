@@ -42,6 +42,14 @@ class ChangeBatch:
         changes = [replace(change, by="") if change.by else change for change in self.changes]
         return ChangeBatch(self.revision, changes, self.rerouted)
 
+    def with_authors(self, shows: Callable[[str], bool]) -> "ChangeBatch":
+        """Return the batch without the authors that ``shows`` rejects."""
+        hidden = {by for by in {change.by for change in self.changes} if not shows(by)}
+        if not hidden:
+            return self  # Its readers share the encodings.
+        changes = [replace(each, by="") if each.by in hidden else each for each in self.changes]
+        return ChangeBatch(self.revision, changes, self.rerouted)
+
 
 class Reader(Protocol):
     """The receiver of a watch's events, implemented by each API."""
@@ -73,8 +81,8 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Asks the client to confirm a revision that was sent, if it confirms only on request."""
     may_be_ahead: bool = False
     """Whether the client may have obtained its start revision from another node of this cluster."""
-    sees_by: bool = False
-    """True if each change should include the identity that made it."""
+    sees_by: Callable[[str], bool] | None = None
+    """A test for the identities that a change may name as its author, or None to name none."""
     only: Collection[ServiceName] = ()
     """The services to include in snapshots when watching all services. Empty means no filter."""
     is_internal: bool = False
@@ -114,9 +122,11 @@ class Watcher:
         "service",
     )
 
-    def __init__(self, service: str, reader: Reader, *, confirms: bool, sees_by: bool) -> None:
+    def __init__(
+        self, service: str, reader: Reader, *, confirms: bool, sees_by: Callable[[str], bool] | None
+    ) -> None:
         self.sees_by = sees_by
-        """Whether the watcher may see the author of each change."""
+        """A test for the authors that the watcher may see, or None if it may see none."""
         self.service = service
         self.only: Collection[str] = ()
         """The services to include in snapshots when watching all services. Empty means no filter.
@@ -149,8 +159,7 @@ class Watcher:
     def deliver(self, batch: ChangeBatch) -> None:
         """Send the part of a batch that the watcher may see."""
         self.sent = batch.revision
-        if not self.sees_by:
-            batch = batch.anonymous
+        batch = batch.anonymous if self.sees_by is None else batch.with_authors(self.sees_by)
         self.reader.send_changes(batch)
 
     def request_confirmation(self) -> None:

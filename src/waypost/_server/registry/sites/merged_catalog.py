@@ -94,7 +94,7 @@ class MergedCatalog:
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
         return True
 
-    def shows_check_results(self) -> bool:
+    def shows_check_results(self, name: ServiceName) -> bool:  # noqa: ARG002
         return True
 
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002

@@ -34,7 +34,7 @@ from waypost._server.catalog.denials import denied_lookup
 from waypost._server.catalog.permissions import may
 from waypost._server.catalog.request_permissions import may_request
 from waypost._server.catalog.rows import Row
-from waypost._server.catalog.service_access import may_see_namespace
+from waypost._server.catalog.service_access import may_see_namespace, may_view
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.registry.auth.needs import LIST, RESOLVE, Needs
 from waypost._server.registry.reads.catalog_reader import (
@@ -176,9 +176,9 @@ class FilteredCatalog:
         self.require(name)
         return self._whole.granted_as(name)
 
-    def shows_check_results(self) -> bool:
-        """Return True if the identity sees the target and output of every visible check."""
-        return self.identity.grants.viewer or self.identity.grants.admin
+    def shows_check_results(self, name: ServiceName) -> bool:
+        """Return True if the identity sees the target and output of a service's checks."""
+        return may_view(self.identity.grants, name) or self.identity.grants.admin
 
     def shows_checks(self, name: ServiceName) -> bool:
         """Return True if the identity may change the checks of a service, and so sees all fields.

@@ -11,7 +11,13 @@ from msgspec import structs
 
 from waypost._protocol.access.identities import Identity
 from waypost._protocol.access.key_names import quoted_key
-from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._protocol.health_checks import (
+    CheckState,
+    NodeEntry,
+    NodeName,
+    masked_url,
+    without_url_secrets,
+)
 from waypost._protocol.native.commands import (
     CloseLockSession,
     ReadKey,
@@ -51,8 +57,8 @@ class Visibility(Protocol):
         """Return True if the identity sees all fields of a service's checks."""
         ...
 
-    def shows_check_results(self) -> bool:
-        """Return True if the identity sees the target and output of every visible check."""
+    def shows_check_results(self, name: ServiceName) -> bool:
+        """Return True if the identity sees the target and output of a service's checks."""
         ...
 
 
@@ -154,14 +160,24 @@ class FilteredChecks:
 
     def shown(self, states: Iterable[CheckState]) -> States:
         """Return the check states, hiding secrets in checks that the identity may not change."""
-        shows = self._visibility.shows_checks
-        hide = _without_credentials if self._visibility.shows_check_results() else _without_secrets
-        return tuple(state if shows(state.service) else hide(state) for state in states)
+        return tuple(map(self._shown, states))
+
+    def _shown(self, state: CheckState) -> CheckState:
+        if self._visibility.shows_checks(state.service):
+            return state
+        if self._visibility.shows_check_results(state.service):
+            return _without_credentials(state)
+        return _without_secrets(state)
 
 
 def _without_credentials(state: CheckState) -> CheckState:
     """Remove the fields of a check that may contain credentials, such as its headers."""
     check = structs.replace(state.check, headers={}, body="", args=(), external="")
+    if check.kind == "http":
+        # The registry's probes mask their output, but an agent of another build may not.
+        output = without_url_secrets(state.output, check.target)
+        check = structs.replace(check, target=masked_url(check.target))
+        return structs.replace(state, check=check, output=output)
     return structs.replace(state, check=check)
 
 

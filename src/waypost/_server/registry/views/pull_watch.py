@@ -138,7 +138,7 @@ async def follow(
         while True:
             grants = principal.identity.grants if principal else None
             # The author of a change is the identity that has made it.
-            sees_authors = principal is not None and principal.sees_authors(service)
+            sees_authors = None if principal is None else principal.sees_authors(service)
             feed = Feed(reads, service, since, WatchOptions(sees_by=sees_authors, only=only))
             since = 0  # After a change of grants, the next feed starts with a snapshot.
             try:

@@ -21,8 +21,9 @@ export const may = {
   operate: (service) => isAdmin() || coversService(session.grants.operate, service),
   /** Drain, deregister, reweight or disable the instances of a service. */
   change: (service) => may.operate(service) || coversService(session.grants.register, service),
-  /** See the cluster, the identities and the audit log. */
-  viewAll: () => isAdmin() || session.grants.viewer,
+  /** See the applications, the identities and the audit log, at least of one namespace. */
+  view: () => isAdmin() || session.grants.viewer,
+  viewCluster: () => isAdmin() || (session.grants.viewer && !session.grants.namespace),
   readKeys: () => may.writeKeys() || session.grants.keys_read.length > 0,
   /** Write the given key, or any key at all if none is given. */
   writeKeys: (key) => isAdmin() || (key ? coversKey(session.grants, key) : session.grants.keys.length > 0),

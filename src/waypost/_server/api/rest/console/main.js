@@ -21,7 +21,7 @@ import * as site from "./site.js";
 import { t, timeText } from "./words.js";
 
 const LISTED = { overview: overviewView, applications, history, dependencies, cluster, keys, access };
-const IS_ALLOWED = { applications: may.viewAll, cluster: may.viewAll, keys: may.readKeys, access: may.viewAll };
+const IS_ALLOWED = { applications: may.view, cluster: may.viewCluster, keys: may.readKeys, access: may.view };
 const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site, balancing, consensus }));
 const BY_NAMESPACE = ["overview", "history", "dependencies", "keys"];
 const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.

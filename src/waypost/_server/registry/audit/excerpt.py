@@ -1,0 +1,57 @@
+"""Reduce the audit log to one namespace, for a viewer of that namespace."""
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from waypost._protocol.json_views import AUDIT_GAPS
+from waypost._protocol.native.applications import environment_of
+from waypost._protocol.native.declarations import NAMED_KINDS
+from waypost._server.registry.auth.visible_identities import VisibleIdentities
+from waypost.model import namespace_of
+
+_WITNESS_FIELDS: Final = ("decided_by", "named_witnesses")
+
+
+def excerpt(
+    chunks: Iterable[bytes], namespace: str, identities: VisibleIdentities
+) -> Iterator[bytes]:
+    """Yield the writes to a namespace's services, keys and applications, in nonempty chunks."""
+    for chunk in chunks:
+        lines = list[dict[str, Any]]()
+        for text in chunk.splitlines():
+            line = msgspec.json.decode(text)
+            line["did"] = _records_in(line["did"], namespace, identities)
+            if line["did"]:
+                if not identities.shows(line["by"]):
+                    line |= {"by": identities.name_of(line["by"]), "address": ""}
+                lines.append(line)
+        if lines:
+            yield msgspec.json.Encoder().encode_lines(lines)
+
+
+def _records_in(
+    records: list[dict[str, Any]], namespace: str, identities: VisibleIdentities
+) -> list[dict[str, Any]]:
+    shown = list[dict[str, Any]]()
+    for record in records:
+        if "operations" in record:
+            if operations := _records_in(record["operations"], namespace, identities):
+                shown.append(record | {"operations": operations})
+        elif record["what"] == AUDIT_GAPS or _namespace_of(record) == namespace:
+            for field in _WITNESS_FIELDS:
+                if field in record:
+                    record[field] = [identities.name_of(name) for name in record[field]]
+            shown.append(record)
+    return shown
+
+
+def _namespace_of(record: dict[str, Any]) -> str:
+    """Return the namespace that a record is about, or "" if that is none or the whole cluster."""
+    if "entry" in record:  # An example is 'services."staging/orders"'.
+        kind, _, name = record["entry"].partition(".")
+        return namespace_of(name.strip('"')) if kind in NAMED_KINDS else ""
+    if "deploy" in record:
+        return environment_of(record["source"])
+    return namespace_of(record.get("service") or record.get("key", ""))
