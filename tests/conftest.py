@@ -3,7 +3,10 @@
 import asyncio
 import gc
 import os
+import shutil
 import signal
+import tempfile
+import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
@@ -68,6 +71,19 @@ for _name in [name for name in os.environ if name.lower().endswith("_proxy")]:
 # The developer's terminal may still point at a registry, such as the tutorial's.
 os.environ.pop("WAYPOST", None)
 os.environ.pop("WAYPOST_NAMESPACE", None)
+# No node may use the developer's state folder. One that outlives a test cannot create this path,
+# and therefore stays in memory.
+os.environ["XDG_STATE_HOME"] = f"{__file__}/state"
+
+
+@pytest.fixture(autouse=True)
+def _own_state_folder() -> Iterator[None]:
+    """Give each test its own folder for the data of a ``waypost serve`` without ``--data-dir``."""
+    folder = Path(tempfile.gettempdir(), f"waypost-state-{uuid.uuid4().hex}")  # A node creates it.
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(folder))
+        yield
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 @pytest.fixture(autouse=True)

@@ -145,6 +145,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/processes/test_durability.py": (
         "test_kill_under_load_keeps_exactly_the_accepted_writes",
     ),
+    "system/cli/test_state_folder.py": ("test_plain_node_keeps_its_data_after_a_crash",),
     "system/cli/test_snapshot.py": ("test_restored_snapshot_starts_a_new_cluster",),
     # Checks of the docs, which start no process
     "system/docs/test_pages.py": (

@@ -74,6 +74,13 @@ VARIABLES = {
         "On",
         "`0`, `false`, `no` or `off` stops all traffic reports, which rollouts depend on.",
     ),
+    "XDG_STATE_HOME": (
+        "`~/.local/state` on Linux",
+        (
+            "Without `--data-dir`, `waypost serve` [stores its data](../how-to/cluster.md"
+            "#where-a-node-stores-its-data) in the subdirectory `waypost`."
+        ),
+    ),
     "XDG_CACHE_HOME": (
         "systemd's `$CACHE_DIRECTORY`, or `~/.cache`",
         (

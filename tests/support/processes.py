@@ -297,6 +297,10 @@ class NodeProcess:
         self._command = [*at, *WAYPOST, "serve", "--port", port, *FREE_API_PORTS]
         self._command += ["--name", name] if name else []
         self._command += ["--data-dir", str(directory)] if directory else []
+        has_storage = directory or any(
+            each.startswith(("--data-dir", "--etcd")) for each in options
+        )
+        self._command += [] if has_storage else ["--in-memory"]
         self._command += options
 
     def __enter__(self) -> Self:

@@ -48,7 +48,7 @@ def test_python_reference_has_every_public_name() -> None:
 
 
 def test_every_environment_variable_is_documented() -> None:
-    used = set(re.findall(r'"(WAYPOST(?:_[A-Z]+)*|XDG_CACHE_HOME)"', "".join(sources().values())))
+    used = set(re.findall(r'"(WAYPOST(?:_[A-Z]+)*|XDG_[A-Z]+_HOME)"', "".join(sources().values())))
 
     assert used == set(configuration.VARIABLES)
 

@@ -80,6 +80,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--etcd-ca --etcd-cert --etcd-user", "--etcd --data-dir"),
         *_ETCD,
         Excludes("--etcd", "--data-dir --cluster --join"),
+        Excludes("--in-memory", "--data-dir --etcd"),
         Needs("--etcd", "--name"),
         Needs("--cluster --join --learner", "--data-dir"),
         Excludes("--cluster", "--join"),

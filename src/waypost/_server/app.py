@@ -262,6 +262,9 @@ class Server:
         self._check_runner.start()
 
         await wait_for_peers(self.node, self._clock)
+        if self.config.node.is_default_dir and len(self.node.engine.status.members) == 1:
+            # After days without this node, other programs may have the ports of the old instances.
+            self.node.liveness.deny_hold_to_inherited()
         may_be_open = not self.config.node.must_be_secured
         await wait_until_secured(self.registry, may_be_open=may_be_open)
 
@@ -349,12 +352,14 @@ class Server:
         """Return True if this node should have the operator socket, and can have it.
 
         The socket gives admin access to a secured registry. It is also the only way to register a
-        script check there. A node that other machines can reach has it even in an open registry.
+        script check there. A node that other machines can reach has it even in an open registry,
+        if it was given a data directory.
         """
         config = self.config
         has_had_identities = self.node.catalog.identities.revision != 0
         needs_admins = self._has_cluster_secret or has_had_identities
-        is_needed = needs_admins or config.check_scripts or not is_loopback(config.host)
+        is_useful = config.check_scripts or not is_loopback(config.host)
+        is_needed = needs_admins or (is_useful and not config.node.is_default_dir)
         is_possible = HAS_OPERATOR_SOCKET and bool(config.node.data_dir)
         return is_needed and is_possible
 

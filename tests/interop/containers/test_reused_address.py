@@ -71,7 +71,7 @@ def start() -> Iterator[Callable[..., str]]:
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
 def test_new_owner_of_an_address_gets_no_calls(start: Callable[..., str], is_cut_off: bool) -> None:
-    start("node", "-m", "waypost", "serve", "--host", "0.0.0.0", "--insecure")
+    start("node", "-m", "waypost", "serve", "--host", "0.0.0.0", "--insecure", "--in-memory")
     provider = start("provider", "-c", SERVER, "register")
     consumer = start("consumer", "-c", CONSUMER)
     assert "POST" in (log := docker("logs", provider)), docker("logs", consumer)

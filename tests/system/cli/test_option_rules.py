@@ -17,7 +17,7 @@ REVIEWED = """
 serve: --config --name --host --port --http-port --insecure --cluster --join
     --learner --engine --advertise --backup-dir --backup-every --dns-port --dns-ttl --dns-forward
     --datacenter --site --domain --keys-max --without --public-name --https-port
-    --silent-hold --shut-out --install --secured
+    --silent-hold --shut-out --install --secured --in-memory
     --xds-tls-port --tls-cert --tls-key --proxy-from
     --allow-query-token --limit --xds-port --with --check-allow --check-scripts --etcd
     --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user --etcd-password-file

@@ -19,6 +19,8 @@ import signal
 import socket
 import sys
 import traceback
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,6 +40,8 @@ from waypost._cli.serve.options import (
     read_address,
     with_extensions,
 )
+from waypost._cli.serve.state_folder import default_data_dir, in_memory_hint, is_about_stored_data
+from waypost._consensus.storage.disk import NO_ROOM
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_port import join_host_port
 from waypost._net.ip import is_loopback
@@ -49,11 +53,11 @@ from waypost._protocol.member_names import is_member_name
 from waypost._server.app import Server
 from waypost._server.cluster.data_files import check_data_files
 from waypost._server.cluster.directory_identity import member_identity
-from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.node_config import DEFAULT_NAME, NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.runtime.garbage import Collector, tune_gc
 from waypost._server.runtime.scheduler import scheduler
-from waypost.errors import WaypostError
+from waypost.errors import StorageFailed, WaypostError
 
 LOOPBACK: Final = "127.0.0.1"
 STOP_S_MAX: Final = 15.0
@@ -92,7 +96,7 @@ def _address_text(text: str) -> str:
 )
 @click.option(
     "--name",
-    default="local",
+    default=DEFAULT_NAME,
     metavar="NODE",
     help="The name of this node in the cluster. [default: the host name, or 'local' if the node "
     "listens only on loopback]",
@@ -101,7 +105,14 @@ def _address_text(text: str) -> str:
     "--data-dir",
     type=click.Path(file_okay=False, readable=False),  # check_data_files() gives better advice.
     metavar="DIR",
-    help="Store data in this directory, so that acknowledged writes survive a crash.",
+    help="Store data in this directory. [default: a directory for the port in your state folder, "
+    "such as ~/.local/state/waypost/8300]",
+)
+@click.option(
+    "--in-memory",
+    is_flag=True,
+    help="Start empty and store nothing on disk, so that all data is lost on restart. This is the "
+    "default with --port 0.",
 )
 @click.option(
     "--host",
@@ -212,6 +223,7 @@ def _address_text(text: str) -> str:
 def serve(
     name: str,
     data_dir: str | None,
+    in_memory: bool,
     host: str,
     native_port: int,
     http_port: int,
@@ -229,9 +241,9 @@ def serve(
 ) -> int:
     """Run a registry node.
 
-    By default, the node stores its data in memory and listens on 127.0.0.1, on ports 8300 (native),
-    8500 (HTTP) and 8600 (DNS). If the output is not a terminal, the node prints one line of JSON
-    when it is ready.
+    By default, the node stores its data in your state folder and listens on 127.0.0.1, on ports
+    8300 (native), 8500 (HTTP) and 8600 (DNS). If the output is not a terminal, the node prints one
+    line of JSON when it is ready.
 
     \b
     Exit codes: 0 stopped, 64 usage error, 65 corrupt data,
@@ -268,8 +280,16 @@ def serve(
     if data_dir:
         check_data_files(data_dir)
     is_secured = must_be_secured(options, host, is_invited=invite is not None)
+
+    # This follows the security checks, because a registry is secured only in a named directory.
+    default_dir = ""
+    if native_port and not (data_dir or in_memory or etcd.endpoints):
+        default_dir = default_data_dir(host, native_port, name if is_given("name") else "")
+        data_dir = default_dir
+
     if not (members or is_given("name")):
-        name = _default_name(host, data_dir) or name
+        with _naming_in_memory(default_dir):
+            name = _default_name(host, data_dir) or name
 
     _end_on_signals()
     log_to_stderr(verbose=verbose, quiet=quiet)
@@ -282,6 +302,7 @@ def serve(
     node = NodeConfig(
         name=name,
         data_dir=data_dir or "",
+        is_default_dir=bool(default_dir),
         accept_data_loss=accept_data_loss,
         secret_file=secret_file or "",
         must_be_secured=is_secured,
@@ -304,7 +325,24 @@ def serve(
         silent_hold_ms=silent_hold_ms,
         **apis,
     )
-    return _serve(config, is_insecure=insecure)
+    with _naming_in_memory(default_dir):
+        return _serve(config, default_dir, is_insecure=insecure)
+
+
+@contextlib.contextmanager
+def _naming_in_memory(default_dir: str) -> Iterator[None]:
+    """Add ``--in-memory`` to an error about data that the user did not ask to store."""
+    try:
+        yield
+    except (WaypostError, OSError) as error:
+        if not (default_dir and is_about_stored_data(error)):
+            raise
+        hint = in_memory_hint(default_dir)
+        if isinstance(error, OSError):
+            raise StorageFailed(f"Cannot read the stored data ({error}). {hint}") from None
+        error.message = f"{error.message} {hint}"
+        error.args = (error.message,)
+        raise
 
 
 def default_advertised_host() -> str:
@@ -333,15 +371,19 @@ def _default_name(host: str, data_dir: str | None) -> str:
     return name if is_member_name(name) and not is_loopback(host) else ""
 
 
-def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
+def _serve(config: ServerConfig, default_dir: str, *, is_insecure: bool) -> int:
     """Run the node in a new event loop, and return the exit code."""
-    server = Server(config, on_fatal=_die)
+    server = Server(config, on_fatal=partial(_die, default_dir=default_dir))
     gc.disable()  # tune_gc() enables collections again after the data is loaded.
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             return runner.run(_run(server, config.node.data_dir, is_insecure=is_insecure))
         except OSError as error:
-            warn(listen_problem(error, config.host, server.ports))
+            problem = listen_problem(error, config.host, server.ports)
+            is_about_file = error.filename is not None or error.errno in NO_ROOM
+            if default_dir and is_about_file:
+                problem += f" {in_memory_hint(default_dir)}"
+            warn(problem)
             return exits.CANNOT_LISTEN
 
 
@@ -507,21 +549,22 @@ def _examples(native: str) -> str:
     )
 
 
-def _die(error: BaseException) -> None:
+def _die(error: BaseException, default_dir: str = "") -> None:
     """Report a fatal error and exit the process immediately.
 
     A graceful shutdown would be unsafe, because the write-ahead log may be in an inconsistent
     state.
     """
-    # A WaypostError's message already suggests a fix, so add no further advice.
+    hint = f" {in_memory_hint(default_dir)}" if default_dir and is_about_stored_data(error) else ""
+    # A WaypostError's message already suggests a fix.
     if isinstance(error, WaypostError):
-        write_now(f"waypost: The node is exiting. {error}")
+        write_now(f"waypost: The node is exiting. {error}{hint}")
         os._exit(exits.exit_code_of(error))
 
     if isinstance(error, OSError):
         write_now(
             f"waypost: The node is exiting after a disk failure ({error}). Fix the disk and "
-            "restart the node."
+            f"restart the node.{hint}"
         )
         os._exit(exits.DISK_FAILED)
 

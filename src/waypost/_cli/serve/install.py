@@ -56,6 +56,7 @@ _POLL_S: Final = 0.2
 """The time between two looks at a starting node. It is well below the unit's ``RestartSec``."""
 _REFUSED: Final = {
     "config": "reads only /etc/waypost/waypost.toml. Edit that file, or pass the options.",
+    "in-memory": "always stores its data on disk. Remove --in-memory.",
     "insecure": "always requires tokens. Remove --insecure.",
     "etcd": "needs a data directory. Install it without --etcd, and run 'waypost cluster switch'.",
     "accept-data-loss": "must not discard data at every start. Stop it, and run 'sudo -u waypost "

@@ -1,5 +1,7 @@
 """The options that say where a node stores its data and how it finds its cluster."""
 
+from typing import Final
+
 import msgspec
 
 from waypost._consensus.core.settings import LAN, Settings
@@ -8,13 +10,20 @@ from waypost._protocol.member_names import validate_member_name
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Invalid
 
+DEFAULT_NAME: Final = "local"
+
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The startup configuration of a node."""
 
-    name: str = "local"
+    name: str = DEFAULT_NAME
     data_dir: str = ""
     """The directory for the log and snapshots. If empty, all data is kept in memory."""
+    is_default_dir: bool = False
+    """True if ``data_dir`` is in the user's state folder, because no option has named one.
+
+    Such a node is often stopped for days, and is never the replacement of a lost member.
+    """
     accept_data_loss: bool = False
     """Whether to start from a damaged log by discarding its unreadable entries."""
     secret_file: str = ""

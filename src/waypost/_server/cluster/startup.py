@@ -162,11 +162,11 @@ async def _guard_against_second_registry(
 ) -> ClaimGuard | None:
     """Return a guard if this node may have lost its disk, and really belong to another cluster.
 
-    That is possible if the node created its own registry and has a fixed port. The guard receives
-    the notice of a cluster that expects a member at this address. A new node that other machines
-    can reach waits briefly for such a notice, and raises ``Invalid`` if one arrives.
+    That is possible if the node created its own registry in a ``--data-dir``, and has a fixed port.
+    The guard receives the notice of a cluster that expects a member at this address. A new node
+    that other machines can reach waits briefly for it, and raises ``Invalid`` if one arrives.
     """
-    if port is None or not port.is_fixed or not is_implicit(identity):
+    if port is None or not port.is_fixed or config.is_default_dir or not is_implicit(identity):
         return None
 
     guard = ClaimGuard(identity, disk, config.data_dir, is_new=is_new)

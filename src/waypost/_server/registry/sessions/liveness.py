@@ -102,6 +102,11 @@ class Liveness:
         """End the wait after startup, because another node could take this node's clients."""
         self._redirects.end_startup_delay(now_ns)
 
+    def deny_hold_to_inherited(self) -> None:
+        """Evict the instances of the previous run after two leases, unless they are heard again."""
+        now_ms = self._writes.cluster_ms(self._clock())
+        self._sweeper.deny_hold_to_inherited(self._writes.catalog, now_ms)
+
     def stop(self) -> None:
         """Stop logging the failures of proposed commands, which are expected during a shutdown."""
         self._is_stopping = True

@@ -24,7 +24,7 @@ from waypost._server.registry.sessions.address_reuse import (
     last_owned_at_ms,
     read_record,
 )
-from waypost.model import InstanceId, InstanceKey, Revision, ServiceName
+from waypost.model import InstanceId, InstanceKey, Revision, ServiceName, Silence
 
 _INTERVAL_MS: Final = 200
 """The time between two passes.
@@ -37,6 +37,8 @@ _BYTES_PER_TICK: Final = 64 << 10
 """The size of the records that one tick reads, which takes a few milliseconds."""
 _EVICTIONS_PER_WRITE: Final = 256
 """The maximum number of evictions in one command, which keeps log entries small."""
+_INHERITED_HEARD_MS: Final = 3_000
+"""How long after a start the node may still restart stored leases, which counts as hearing them."""
 
 
 class Sweeper:
@@ -50,6 +52,22 @@ class Sweeper:
         self._due_at_ms = 0
         """The cluster time before which no new pass begins."""
         self._address_reuse = AddressReuse()
+        self._inherited: frozenset[InstanceKey] = frozenset()
+        self._inherited_at_ms = 0
+
+    def deny_hold_to_inherited(self, catalog: Catalog, now_ms: int) -> None:
+        """Give the present instances no hold time, unless their providers are heard again."""
+        self._inherited = frozenset(
+            (service, instance_id)
+            for service, instances in catalog.services.by_name.items()
+            for instance_id in instances
+        )
+        self._inherited_at_ms = now_ms
+
+    def _hold_ms_of(self, key: InstanceKey, silence: Silence) -> int:
+        has_lease = silence.source in ("session", "ttl")
+        has_returned = silence.heard_ms > self._inherited_at_ms + _INHERITED_HEARD_MS
+        return 0 if key in self._inherited and has_lease and not has_returned else self._hold_ms
 
     @property
     def is_running(self) -> bool:
@@ -105,7 +123,7 @@ class Sweeper:
                 silence=silence,
                 service=censuses[service],
                 silent_ms=min(silent_for_ms, serving_for_ms),
-                hold_ms=self._hold_ms,
+                hold_ms=self._hold_ms_of(key, silence),
                 has_lost_address=self._address_reuse.has_lost_address(record, owned_at_ms),
                 is_revoked=_is_revoked(catalog, key),
             )
