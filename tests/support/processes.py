@@ -297,10 +297,6 @@ class NodeProcess:
         self._command = [*at, *WAYPOST, "serve", "--port", port, *FREE_API_PORTS]
         self._command += ["--name", name] if name else []
         self._command += ["--data-dir", str(directory)] if directory else []
-        has_storage = directory or any(
-            each.startswith(("--data-dir", "--etcd")) for each in options
-        )
-        self._command += [] if has_storage else ["--in-memory"]
         self._command += options
 
     def __enter__(self) -> Self:
@@ -338,7 +334,11 @@ class NodeProcess:
     def begin(self) -> None:
         """Start the node without waiting, because a new member needs the others to get ready."""
         assert not self.is_running, f"The node at {self.address} is already running."
-        self.process = Process(self._command, env=os.environ | self.environment, log=self.log)
+        has_storage = "WAYPOST_SERVE_DATA_DIR" in self.environment or any(
+            each.startswith(("--data-dir", "--etcd")) for each in self._command
+        )
+        command = self._command if has_storage else [*self._command, "--in-memory"]
+        self.process = Process(command, env=os.environ | self.environment, log=self.log)
 
     def wait_ready(self) -> None:
         self.ready = self.process.read_json()
