@@ -116,6 +116,23 @@ def test_new_volume_has_the_files_of_the_release(fleet: Fleet) -> None:
     assert (volume(fleet) / "link").is_symlink()
 
 
+def test_private_files_are_left_out_and_named(
+    fleet: Fleet, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = fleet.release("r1", service("web", volumes=["storage"], temporary=["tmp"]))
+    for path in "storage/key", "storage/logo", "tmp/key":
+        ship(folder, path)
+        (folder / path).chmod(0o600 if path.endswith("key") else 0o644)
+
+    assert fleet.deploy("r1")
+
+    assert [file.name for file in volume(fleet).iterdir()] == ["logo"]
+    assert not list(fleet.m1.private.glob("temporary/*/tmp/*"))
+    errors = capsys.readouterr().err
+    assert "do not get storage/key, tmp/key, which" in errors
+    assert "hides" not in errors
+
+
 def test_hidden_file_of_a_later_release_is_named(
     fleet: Fleet, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -10,16 +10,16 @@ program names several volumes, they all need the same user, and are called *link
 
 A program controls everything inside these folders, and could plant a symbolic link to a file of the
 system. This module runs as root, so it never reads or writes a file inside them. It only tests
-whether a name exists, and runs ``cp``, ``chmod``, ``chown`` and ``rm`` with options that follow no
-link. Each folder is directly below one that only root can enter, and is filled before any unit
-mounts it.
+whether a name exists, and runs ``chown`` and ``rm`` with options that follow no link. Each folder
+is directly below one that only root can enter, and is filled before any unit mounts it. It gets
+only those files of the release that its programs can read there.
 """
 
 import hashlib
 import os
 import stat
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -28,9 +28,11 @@ from waypost._application.writable_paths import keys_and_paths, linked_volumes, 
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine import env_files
+from waypost._deploy.on_machine.readable_copy import Reader, copy_readable
 from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._deploy.state import STATE_NAME
 from waypost._os.terminal import visible
+from waypost.errors import Rejected
 
 _SOURCE_CHARS: Final = 18
 """How much of the application's name fits into the 31 characters of a volume's user name."""
@@ -153,12 +155,32 @@ class Volumes:
     def hidden_files(self) -> list[str]:
         """Return the release's files and folders below a volume's path that the volume lacks."""
         hidden = list[str]()
+        unreadable = {path.removesuffix("/") for path in self.unreadable_files()}
         for path in self._volumes_on_this_machine():
+            if visible(path) in unreadable:
+                continue
             shipped = self._release.path / path
             for entry in sorted(shipped.glob("[!.]*")):  # A file such as .keep does not matter.
                 if not os.path.lexists(self._folder_of(path) / entry.name):
                     hidden.append(visible(f"{path}/{entry.name}"))
-        return hidden
+        return [path for path in hidden if path not in unreadable]
+
+    def unreadable_files(self) -> list[str]:
+        """Return the paths that a volume or a temporary folder lacks, because they are private."""
+        release = self._release.path
+        unreadable = set[str]()
+        for name, program in self._release.programs.items():
+            for path in program.table.temporary:
+                unreadable.update(_copy(release, path, self._reader_of([name]), None))
+
+        for path in self._volumes_on_this_machine():
+            for left_out in _copy(release, path, self._reader_of_volume(path), None):
+                in_volume = self._folder_of(path) / Path(left_out).relative_to(path)
+                # An admin may have put the file there. A private folder is created without files.
+                is_folder = left_out.endswith("/")
+                if not (_holds_files(in_volume) if is_folder else os.path.lexists(in_volume)):
+                    unreadable.add(left_out)
+        return sorted(visible(path) for path in unreadable if Path(path).name not in _PLACEHOLDERS)
 
     # Changing
 
@@ -184,7 +206,7 @@ class Volumes:
             folder = self._temporary_folder_of(unit, path)
             if not folder.is_dir():
                 folder.parent.mkdir(0o700, parents=True, exist_ok=True)
-                _create_copy(runs_from, path, folder, user)
+                _create_copy(runs_from, path, folder, user, self._reader_of([name]))
 
     def keep_temporary_of(self, unit_names: Collection[str]) -> None:
         """Delete the temporary folders of all other units."""
@@ -205,9 +227,19 @@ class Volumes:
         folder.parent.mkdir(0o700, exist_ok=True)
 
         if not folder.is_dir():
-            _create_copy(self._release.path, path, folder, user)
+            _create_copy(self._release.path, path, folder, user, self._reader_of_volume(path))
         elif host.owner_of(folder) != user:
             _hand_over(folder.resolve(), user)  # Only root can have put a link here.
+
+    def _reader_of_volume(self, path: str) -> Reader:
+        programs = self._release.programs
+        return self._reader_of([name for name in programs if path in programs[name].table.volumes])
+
+    def _reader_of(self, names: Sequence[str]) -> Reader:
+        """Return the rights that some programs with the same user have in common."""
+        account = units.account_of(self._release.source, names[0])
+        own_groups = [account] if len(names) == 1 else []
+        return Reader.of(self.user_of(names[0]) or account, own_groups)
 
     def _check_nesting(self, program: FileProgram) -> None:
         for path in program.table.volumes:
@@ -304,20 +336,27 @@ def create_mount_point(release: Path, path: str) -> None:
             os.close(descriptor)
 
 
-def _create_copy(release: Path, path: str, folder: Path, user: str) -> None:
-    """Create a user's folder with the files that its mount will hide. The change is atomic."""
+def _create_copy(release: Path, path: str, folder: Path, user: str, reader: Reader) -> None:
+    """Create a user's folder with the readable files that its mount will hide, atomically."""
     unfinished = folder.with_name(_UNFINISHED)
     _delete(unfinished)
     unfinished.mkdir()
 
     create_mount_point(release, path)
-    host.run("cp", "-RPT", "--preserve=mode,timestamps", "--", release / path, unfinished)
-    # New folders would inherit a setgid bit, which RestrictSUIDSGID forbids a program to copy.
-    host.run("chmod", "-R", "u+rwX,ug-s,go-w", "--", unfinished)
+    _copy(release, path, reader, unfinished)
     _hand_over(unfinished, user)
 
     host.run("sync", "--file-system", unfinished)
     unfinished.rename(folder)
+
+
+def _copy(release: Path, path: str, reader: Reader, target: Path | None) -> list[str]:
+    try:
+        return copy_readable(release, path, reader, target)
+    except OSError as error:
+        raise Rejected(
+            f"Cannot copy {release / path} ({error.strerror}). Fix that, and try again."
+        ) from None
 
 
 def _hand_over(folder: Path, user: str) -> None:
