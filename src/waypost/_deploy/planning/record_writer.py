@@ -320,6 +320,7 @@ class RecordWriter:
                 service=program.service,
                 machine=departed,
                 holder=holder,
+                is_left_out=machine not in self._fleet.machines,
             )
             self._departures.append(departure)
 
@@ -347,7 +348,8 @@ class RecordWriter:
     def _write_to_registry(self) -> None:
         self._written_s = self._now()
         record = as_of(self.record, self._cluster_version)
-        self._fleet.lead.write_record(record, self._stored_number, self._departures)
+        departures = as_of(self._departures, self._cluster_version)
+        self._fleet.lead.write_record(record, self._stored_number, departures)
         self._departures = []
 
 

@@ -23,7 +23,7 @@ corrections of the wall clock.
 
 from collections.abc import Collection
 from hashlib import sha256
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -35,6 +35,8 @@ from waypost._protocol.access.credentials import (
     secret_text,
 )
 from waypost._protocol.access.key_names import full_key
+from waypost._protocol.versioned import since
+from waypost._protocol.versions import V2
 from waypost.model import (
     namespace_of,
 )
@@ -78,7 +80,7 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     agent: tuple[str, ...] = ()
     """The machines for which the identity may run ``waypost agent``."""
     viewer: bool = False
-    """Whether the identity may read everything except keys and backups."""
+    """Whether the identity may read everything except keys and backups, or only its namespace."""
     nomad: tuple[str, ...] = ()
     """The machines on which the identity may remove the services of Nomad's jobs."""
     namespace: str = ""
@@ -140,6 +142,15 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.until_ms if self.downtime is None else self.downtime.latest_ms
 
 
+class FormerHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A holder whose token a deploy has ended. Its certificates can outlive that token."""
+
+    departed_ms: int
+    """The cluster time at which the token ended."""
+    ended_ms: int
+    """The cluster time at which a deploy last ended its certificates too, or 0."""
+
+
 class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A named service, program or person, with its grants and credentials."""
 
@@ -156,6 +167,8 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The lifetime that an admin has set, or 0. A rotation applies it to the new token."""
     stamp: str = ""
     """The value in the identity's certificates for mutual TLS. A new value ends all of them."""
+    former_holders: Annotated[dict[str, FormerHolder], since(V2)] = {}
+    """The holders whose tokens a deploy has ended, by ``holder_key``."""
 
 
 class Whoami(msgspec.Struct, frozen=True, gc=False):
@@ -272,7 +285,8 @@ def grants_text(grants: Grants) -> str:
     if grants.admin:
         phrases.append("do everything")
     if grants.viewer:
-        phrases.append("view everything except keys and backups")
+        scope = "its namespace" if grants.namespace else "everything"
+        phrases.append(f"view {scope} except keys and backups")
     for permission, names in by_permission.items():
         if names:
             phrases.append(f"{permission} {' '.join(names)}")

@@ -122,6 +122,8 @@ class InboundReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bypasses: tuple[int, ...] = ()
     """The ports on which other machines can reach the program itself."""
     certificate_age_s: int = 0
+    is_open_to_neighbors: bool = False
+    """Whether the program is deployed, but its machine lacks the rules that protect its port."""
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -134,7 +136,7 @@ class Admission(msgspec.Struct, frozen=True, array_like=True, gc=False):
     would count again after the enforcement has been switched off and on.
     """
     stamps: dict[str, str]
-    """The stamp of each identity whose ``calls`` grant covers the service."""
+    """The stamp of each identity whose ``calls`` grant covers the service, and of its holders."""
     fingerprints: tuple[str, str]
     """The fingerprints of the current and the previous cluster secret.
 
@@ -186,6 +188,8 @@ class Protection(msgspec.Struct, frozen=True, gc=False):
     """The ports on which other machines can reach a program without TLS, or None if hidden."""
     callers: list[SeenCaller] | None
     """The callers, the verified ones last, or None if the client may not see them."""
+    open_to_neighbors: list[InstanceId] = []
+    """Up to 100 deployed instances whose own port the other programs of their machine can reach."""
 
 
 decode_sign_request: Final = msgspec.msgpack.Decoder(SignRequest).decode

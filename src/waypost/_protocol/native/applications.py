@@ -161,6 +161,8 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     holder: str
     """The ``holder`` of the placement that has ended."""
+    is_left_out: Annotated[bool, since(V2)] = False
+    """Whether the machine is not in the deploy, in which case its certificates end too."""
 
 
 class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):

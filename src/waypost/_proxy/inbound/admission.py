@@ -25,6 +25,7 @@ import msgspec
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.consumer.credential_cache import CredentialCache
 from waypost._os.tasks import wait_for_event
+from waypost._protocol.access.holder_certificates import is_current
 from waypost._protocol.access.mutual_tls import (
     RENEW_S,
     Admission,
@@ -120,7 +121,7 @@ class Authorizer:
         self._next_poll = asyncio.Event()
         """An event that is set at the end of the next poll that begins."""
         self._have_waited: set[tuple[str, str]] = set()
-        """The identities and stamps that have waited for a poll since the admission changed."""
+        """The names and stamps that have waited for a poll since the admission changed."""
 
         self.recent_callers = RecentCallers(self.verdict_on, on_new_caller=self.poll_now)
         self.instance: tuple[InstanceId, int] = "", 0
@@ -134,22 +135,22 @@ class Authorizer:
     def admits(self, peer: Peer) -> bool:
         admission = self.admission
         assert admission is not None, "The proxy listens only while it has an admission."
-        return not admission.is_enforced or admission.stamps.get(peer.identity) == peer.stamp
+        return not admission.is_enforced or is_current(admission.stamps, peer.name, peer.stamp)
 
     def verdict_on(self, peer: Peer) -> Verdict:
-        if not peer.identity:
+        if not peer.name:
             return "plaintext"
-        stamp = self.admission.stamps.get(peer.identity) if self.admission else None
-        if stamp is None:
-            return "no grant"
-        return "verified" if stamp == peer.stamp else "revoked"
+        stamps = self.admission.stamps if self.admission else {}
+        if is_current(stamps, peer.name, peer.stamp):
+            return "verified"
+        return "revoked" if peer.identity in stamps else "no grant"
 
     async def refresh_for(self, peer: Peer) -> None:
         """Wait briefly for a poll, because a caller may be newer than the admission.
 
         Each certificate waits only once for each admission. Nobody waits while the polls fail.
         """
-        key = peer.identity, peer.stamp
+        key = peer.name, peer.stamp
         if key not in self._have_waited and self.error is None:
             self.poll_now()
             with suppress(TimeoutError):

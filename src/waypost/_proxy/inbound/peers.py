@@ -8,6 +8,7 @@ from math import ceil
 from time import monotonic
 from typing import Final, NamedTuple
 
+from waypost._protocol.access.holder_certificates import identity_of_name
 from waypost._protocol.access.mutual_tls import REMEMBERED_S, ReportedCaller, Verdict
 
 _IDENTITIES_MAX: Final = 200
@@ -20,11 +21,16 @@ class Peer(NamedTuple):
     """The other side of a connection. A plaintext caller has only an address."""
 
     address: str
-    identity: str = ""
+    name: str = ""
+    """The name in the certificate, which is that of an identity or of one of its holders."""
     stamp: str = ""
     """A value in the certificate. The certificate is revoked once the identity has a new stamp."""
     issuer: object = None
     """The issuer of the certificate, by which the proxy finds callers that it no longer trusts."""
+
+    @property
+    def identity(self) -> str:
+        return identity_of_name(self.name)
 
 
 class _Seen(NamedTuple):
@@ -35,7 +41,7 @@ class _Seen(NamedTuple):
 
 
 _Key = tuple[str, str]
-"""A caller's identity and stamp, or the address and an empty stamp for a plaintext caller."""
+"""A caller's name and stamp, or the address and an empty stamp for a plaintext caller."""
 
 
 class RecentCallers:
@@ -54,9 +60,9 @@ class RecentCallers:
 
     def add(self, peer: Peer) -> None:
         """Record that a caller has a connection now."""
-        seen = self._identities if peer.identity else self._addresses
-        seen_max = _IDENTITIES_MAX if peer.identity else _ADDRESSES_MAX
-        key = (peer.identity or peer.address, peer.stamp)
+        seen = self._identities if peer.name else self._addresses
+        seen_max = _IDENTITIES_MAX if peer.name else _ADDRESSES_MAX
+        key = (peer.name or peer.address, peer.stamp)
 
         if key in seen:
             del seen[key]  # The caller moves to the end, as the newest.

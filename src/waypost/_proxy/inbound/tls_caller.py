@@ -147,5 +147,5 @@ def _peer_of(address: str, certificate: Mapping[str, Any]) -> Peer:
         subject.update(attributes)
 
     alternative_names = dict(certificate.get("subjectAltName", ()))
-    identity = mutual_tls.identity_in(alternative_names.get("URI", ""))
-    return Peer(address, identity, subject.get("serialNumber", ""), certificate["issuer"])
+    name = mutual_tls.identity_in(alternative_names.get("URI", ""))
+    return Peer(address, name, subject.get("serialNumber", ""), certificate["issuer"])

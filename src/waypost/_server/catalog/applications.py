@@ -5,12 +5,14 @@ An *application* is a set of programs that ``waypost deploy`` runs on machines, 
 deploy, and ``record.serial`` orders its writes.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import Credential
+from waypost._protocol.access.holder_certificates import holder_key
+from waypost._protocol.access.identities import Credential, FormerHolder, Identity
+from waypost._protocol.access.mutual_tls import BACKDATED_S, LIFETIME_S
 from waypost._protocol.native.applications import (
     APPLICATIONS_MAX,
     Departure,
@@ -31,6 +33,8 @@ from waypost.errors import Rejected
 from waypost.model import Health, ServiceName
 
 WHY_DEPARTED: Final = "a deploy has removed the program from its machine"
+_FORMER_HOLDER_MS: Final = (LIFETIME_S + BACKDATED_S) * 1000
+"""How long a holder's certificate can outlive its token, even on a machine whose clock is late."""
 
 
 class _Holder(NamedTuple):
@@ -121,14 +125,14 @@ def _has_other_owner(catalog: Catalog, departure: Departure, source: str) -> boo
 
 def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:
     """End the tokens that machines hold of departed programs. Return True if there were any."""
-    holders = dict[str, set[_Holder]]()
+    holders = dict[str, dict[_Holder, bool]]()
     for departure in departures:
         # A departure names a holder only if the token is *delegated*, which means that the machine
         # has obtained it with its own identity. Otherwise, an admin has obtained the token under
         # the machine's name.
         is_delegated = bool(departure.holder)
         holder = _Holder(departure.holder or departure.machine, is_delegated)
-        holders.setdefault(departure.program, set()).add(holder)
+        holders.setdefault(departure.program, {})[holder] = departure.is_left_out
 
     has_ended = False
     for name, departed in holders.items():
@@ -139,8 +143,11 @@ def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:
     return has_ended
 
 
-def _end_tokens_of(catalog: Catalog, name: str, holders: set[_Holder]) -> bool:
-    """End some holders' tokens of one identity. Return True if there were any."""
+def _end_tokens_of(catalog: Catalog, name: str, holders: Mapping[_Holder, bool]) -> bool:
+    """End some holders' tokens of one identity. Return True if there were any.
+
+    ``holders`` tells for each whether it is left out, so that its certificates end too.
+    """
     before = catalog.identities.by_name.get(name)
     if before is None:
         return False
@@ -152,10 +159,36 @@ def _end_tokens_of(catalog: Catalog, name: str, holders: set[_Holder]) -> bool:
     if after == before:
         return False
 
+    if catalog.version >= V2:
+        after = replace(after, former_holders=_former_holders(before, holders, catalog.now_ms))
+
     # Keep the identity's ``stamp``, because a new one would invalidate the certificates of the
     # other machines.
     catalog.identities.put(replace(after, generation=catalog.next_serial()))
     return True
+
+
+def _former_holders(
+    before: Identity, departed: Mapping[_Holder, bool], now_ms: int
+) -> dict[str, FormerHolder]:
+    """Add the departed holders to the former ones, and forget those without a certificate."""
+    tokens = [token for token in before.credentials + before.expired if token.holder]
+    with_token = set(map(holder_key, tokens))
+    former = {
+        key: holder
+        for key, holder in before.former_holders.items()
+        if key in with_token or now_ms < holder.departed_ms + _FORMER_HOLDER_MS
+    }
+
+    for token in tokens:
+        is_left_out = departed.get(_Holder(token.holder, token.is_delegated))
+        if is_left_out is not None:
+            key = holder_key(token)
+            ended_ms = former[key].ended_ms if key in former else 0
+            if is_left_out:
+                ended_ms = max(now_ms, ended_ms + 1)
+            former[key] = FormerHolder(now_ms, ended_ms)
+    return former
 
 
 def _remove_instances(catalog: Catalog, departures: Sequence[Departure]) -> bool:

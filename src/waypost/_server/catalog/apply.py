@@ -22,7 +22,7 @@ from waypost._protocol.native.commands import (
     Refused,
 )
 from waypost._protocol.versioned import as_of
-from waypost._protocol.versions import NEWEST
+from waypost._protocol.versions import NEWEST, V2
 from waypost._server.catalog import (
     applications,
     checks,
@@ -190,6 +190,8 @@ def _anonymous_refusal(catalog: Catalog, commands: list[Command]) -> Refused | N
 
 
 def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
+    if catalog.version < V2 <= command.version:
+        catalog.applied.has_new_access = True  # Each holder now gets a certificate of its own.
     catalog.version = max(catalog.version, command.version)
     return catalog.version
 

@@ -129,6 +129,7 @@ def _change_identity(catalog: Catalog, command: PutIdentity, before: Identity) -
         changed.expired,
         lifetime_ms=changed.lifetime_ms,
         stamp=catalog.stamp() if has_new_token else before.stamp,
+        former_holders=before.former_holders,
     )
     if last_admin(catalog.identities, {name}, [identity]):
         return only_admin(name)

@@ -5,6 +5,12 @@ from msgspec.structs import replace
 
 from tests.support.applications import placed, shop
 from tests.unit.server.catalog.test_holders import stamp, tokens, write
+from waypost._protocol.access.holder_certificates import (
+    holder_key,
+    holder_name_and_stamp,
+    holder_stamps,
+    is_current,
+)
 from waypost._protocol.access.identities import OPERATOR, Grants
 from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord, Departure
 from waypost._protocol.native.commands import (
@@ -158,6 +164,46 @@ def test_repeated_or_unknown_departure_changes_no_identity(catalog: Catalog) -> 
 
     assert catalog.identities.by_name == before
     assert not catalog.applied.has_new_access
+
+
+def certificate_of(catalog: Catalog, sha256: bytes) -> tuple[str, str]:
+    api = catalog.identities.by_name["api"]
+    [token] = (token for token in api.credentials if token.sha256 == sha256)
+    return holder_name_and_stamp(api, holder_key(token))
+
+
+def admits(catalog: Catalog, certificate: tuple[str, str]) -> bool:
+    api = catalog.identities.by_name["api"]
+    return is_current({"api": api.stamp, **holder_stamps(api)}, *certificate)
+
+
+def test_only_a_left_out_holder_loses_its_certificate(catalog: Catalog) -> None:
+    catalog.version = V2
+    tokens = b"for m1", b"for m2", b"by m2"
+    certificates = [certificate_of(catalog, token) for token in tokens]
+
+    put(catalog, SHOP, 0, departure("m1"), replace(departure("m2", "m2"), is_left_out=True))
+    write(catalog, OPERATOR, ObtainToken("api", b"replaced", "m2"))
+    write(catalog, "m2", ObtainToken("api", b"returned", "m2"))
+    write(catalog, OPERATOR, PutIdentity("api", Grants(calls=("db",)), b"", replaces=True))
+
+    restarted = load(dump(catalog))
+    assert [admits(restarted, each) for each in certificates] == [True, True, False]
+    assert admits(restarted, certificate_of(catalog, b"returned"))
+
+
+def test_restore_keeps_the_certificates_of_later_holders(catalog: Catalog) -> None:
+    catalog.version = V2
+    backup = load(dump(catalog))
+    put(catalog, SHOP, 0, replace(departure("m1"), is_left_out=True))
+    write(catalog, OPERATOR, ObtainToken("api", b"returned", "m1"))
+    write(catalog, OPERATOR, ObtainToken("api", b"added", "m3"))
+    certificates = [certificate_of(catalog, token) for token in (b"returned", b"added")]
+
+    assert all(admits(backup, each) for each in certificates)
+
+    write(backup, OPERATOR, PutIdentity("api", Grants(), b"after a leak", replaces=True))
+    assert not any(admits(backup, each) for each in certificates)
 
 
 def test_departure_removes_only_the_replicas_of_its_machine(catalog: Catalog) -> None:

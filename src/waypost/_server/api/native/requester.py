@@ -9,6 +9,7 @@ import msgspec
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.native import wire
 from waypost._server.api.native.framed_connection import FramedConnection
+from waypost._server.features.access.service_certificates import name_and_stamp
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import WATCHED
@@ -115,7 +116,7 @@ class Requester:
             raise Unavailable("The limits for this client have changed. Reconnect to apply them.")
 
         has_certificate = self.signed_stamp is not None
-        if has_certificate and self.signed_stamp != principal.identity.stamp:
+        if has_certificate and self.signed_stamp != name_and_stamp(self.node, principal)[1]:
             raise Unavailable("The certificate of this client was revoked. Reconnect to renew it.")
 
     def respond_later(

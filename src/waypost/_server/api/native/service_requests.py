@@ -24,7 +24,7 @@ from waypost._protocol.routing.rollouts import decode_rollout
 from waypost._server.api.native.requester import Requester, Work, within_limits
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watches import NativeWatches
-from waypost._server.features.access.service_certificates import sign
+from waypost._server.features.access.service_certificates import name_and_stamp, sign
 from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
 from waypost.model._limits import DRAIN_MS_MAX
@@ -149,7 +149,7 @@ def sign_certificate(requester: Requester, frame_id: int, body: bytes) -> None:
     principal = requester.principal
     # A new stamp revokes an identity's certificates. ``Requester.refresh_access`` compares this
     # one, and makes the client reconnect for a new certificate if it has changed.
-    requester.signed_stamp = principal.identity.stamp if principal else None
+    requester.signed_stamp = name_and_stamp(requester.node, principal)[1] if principal else None
     work = partial(sign, requester.node, within_limits(decode_sign_request(body)))
     requester.respond_later(frame_id, wire.PIECE, work, size=len(body))
 

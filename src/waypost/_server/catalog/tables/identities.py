@@ -131,6 +131,8 @@ class IdentityTable:
             before is not None
             and before.stamp == identity.stamp
             and calls_of(before) == calls_of(identity)
+            and before.former_holders == identity.former_holders
+            and _holders_of(before) == _holders_of(identity)
         )
         self.callers_version = old_version if has_same_calls else object()
 
@@ -227,6 +229,11 @@ class IdentityTable:
             IDENTITY_CHANGED,
             f"The identity {name!r} was revoked or changed while the request was in progress.",
         )
+
+
+def _holders_of(identity: Identity) -> set[tuple[str, bool]]:
+    tokens = chain(identity.credentials, identity.expired)
+    return {(token.holder, token.is_delegated) for token in tokens if token.holder}
 
 
 def calls_of(identity: Identity) -> tuple[str, ...]:

@@ -17,7 +17,10 @@ import enum
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from waypost._protocol.access.call_grants import caller_text
+from waypost._protocol.access.holder_certificates import holder_stamps, identity_of_name, is_current
 from waypost._protocol.access.identities import Grants, covers_service
 from waypost._protocol.access.mutual_tls import (
     NO_STAMP,
@@ -32,6 +35,7 @@ from waypost._protocol.access.mutual_tls import (
 )
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import SetMutualTls
+from waypost._protocol.versions import V2
 from waypost._server.catalog.enforcement import ENFORCED_MAX
 from waypost._server.catalog.service_access import may_inspect
 from waypost._server.catalog.state import Catalog
@@ -44,6 +48,7 @@ from waypost._server.registry.auth.principals import (
     effective_identity,
     require,
     require_request,
+    using_principal,
     visible_identities,
 )
 from waypost._server.registry.auth.seen_clients import first_lines
@@ -70,10 +75,11 @@ _IDS_MAX: Final = 100
 
 
 class _CachedStamps(NamedTuple):
-    """The stamp of each permitted caller of a service, by identity."""
+    """The stamp of each permitted caller of a service, by the name in its certificates."""
 
     version: object
     """The ``IdentityTable.callers_version`` at which the stamps were collected."""
+    cluster_version: int
     stamps: dict[str, str]
 
 
@@ -149,7 +155,11 @@ class ServiceProtection:
                 "'waypost apply' with its file."
             )
 
-        done = await self._registry.write_as_node([SetMutualTls(service, is_enforced=True)])
+        principal = PRINCIPAL.get()
+        assert principal is not None, "A secured registry has no anonymous request."
+        grants = Grants(operate=(service,))
+        with using_principal(principal.acting_as(lambda own: replace(own, grants=grants))):
+            done = await self._registry.write_setting([SetMutualTls(service, is_enforced=True)])
         unwrap(done.outcomes[0])
 
     async def _admission(self, service: ServiceName) -> Admission:
@@ -158,19 +168,20 @@ class ServiceProtection:
         table = catalog.identities
         trust = catalog.trust
         cached = self._stamps.get(service)
-        if cached is not None and cached.version is table.callers_version:
+        cluster_version = catalog.version
+        version = table.callers_version
+        if cached and (cached.version, cached.cluster_version) == (version, cluster_version):
             stamps = cached.stamps
         else:
-            version = table.callers_version
-            identities = list(table.by_name.values())
-            stamps = {
-                identity.name: identity.stamp
-                async for identity in cooperatively(identities)
-                if covers_service(calls_of(identity), service)
-            }
+            stamps = dict[str, str]()
+            async for identity in cooperatively(list(table.by_name.values())):
+                if covers_service(calls_of(identity), service):
+                    stamps[identity.name] = identity.stamp
+                    if cluster_version >= V2:
+                        stamps |= holder_stamps(identity)
             if len(self._stamps) >= _CACHED_MAX:
                 self._stamps.clear()
-            self._stamps[service] = _CachedStamps(version, stamps)
+            self._stamps[service] = _CachedStamps(version, cluster_version, stamps)
 
         return Admission(
             enforced_at=catalog.enforced.get(service, 0),
@@ -267,6 +278,7 @@ class ServiceProtection:
         is_shown = may_inspect(effective_identity(PRINCIPAL.get()), service)
         unreported = await self._unreported_ids(instances)
         bypasses = {port for report in reports for port in report.bypasses}
+        open_to_neighbors = [report.id for report in reports if report.is_open_to_neighbors]
 
         # The setting is what an operator has asked for. It is in effect once all proxies confirm.
         is_set_to_enforced = admission.is_enforced
@@ -277,6 +289,7 @@ class ServiceProtection:
             protected=len(reports),
             unprotected=total - len(reports),
             unconfirmed=unconfirmed[:_IDS_MAX],
+            open_to_neighbors=sorted(open_to_neighbors)[:_IDS_MAX],
             outdated=outdated[:_IDS_MAX],
             unreported=unreported[:_IDS_MAX],
             is_expected=any(report.expects_enforcement for report in reports),
@@ -302,7 +315,7 @@ class ServiceProtection:
 
             # Each group has its own limit, and keeps the most recent call of each caller.
             latest = verified if verdict == "verified" else others
-            key = (caller.name, verdict)
+            key = (identity_of_name(caller.name), verdict)
             if key in latest or len(latest) < _LISTED_MAX:
                 latest[key] = min(ago_s, latest.get(key, ago_s))
 
@@ -323,13 +336,13 @@ class ServiceProtection:
         """Judge a reported caller by the current grants. Return None if it should not be listed."""
         if not caller.stamp:  # The caller has presented no certificate.
             return "plaintext"
-        if admission.stamps.get(caller.name) == caller.stamp:
+        if is_current(admission.stamps, caller.name, caller.stamp):
             return "verified"
 
         # The certificate of an identity that the catalog does not store contains ``NO_STAMP``.
-        identity = self._node.catalog.identities.by_name.get(caller.name)
-        is_unrevoked = caller.stamp == NO_STAMP or (identity and identity.stamp == caller.stamp)
-        if is_unrevoked:
+        identity = self._node.catalog.identities.by_name.get(identity_of_name(caller.name))
+        stamps = {identity.name: identity.stamp, **holder_stamps(identity)} if identity else {}
+        if caller.stamp == NO_STAMP or is_current(stamps, caller.name, caller.stamp):
             return "no grant"
 
         # The certificate is revoked. If it was still valid at its last call, nobody uses it now.

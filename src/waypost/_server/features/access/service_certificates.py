@@ -15,10 +15,12 @@ from waypost._protocol.access.certificates import (
     service_certificate,
 )
 from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.access.holder_certificates import holder_key, holder_name_and_stamp
 from waypost._protocol.access.identities import Grants, Identity, may_register
 from waypost._protocol.access.mutual_tls import Signed, SignRequest
+from waypost._protocol.versions import V2
 from waypost._server.catalog.denials import denied
-from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.node import Node
 from waypost.errors import Rejected, Unavailable
 from waypost.model import validate_service
@@ -32,6 +34,19 @@ def require_secured(node: Node) -> None:
     """Raise ``Rejected`` unless the registry has a cluster secret and enforces its grants."""
     if node.catalog.mode != "enforced" or not node.fingerprint:
         raise Rejected(_NOT_SECURED)
+
+
+def name_and_stamp(node: Node, principal: Principal | None) -> tuple[str, str]:
+    """Return the name and the stamp in a principal's next certificate."""
+    if principal is None:
+        return ANYONE, mutual_tls.NO_STAMP
+
+    identity = principal.identity
+    if identity.stamp and node.catalog.version >= V2:
+        for token in identity.credentials:
+            if token.holder and token.sha256 == principal.sha256:
+                return holder_name_and_stamp(identity, holder_key(token))
+    return identity.name, identity.stamp or mutual_tls.NO_STAMP
 
 
 async def sign(node: Node, request: SignRequest) -> Signed:
@@ -62,11 +77,11 @@ async def sign(node: Node, request: SignRequest) -> Signed:
         raise denied(identity, f"serve {service!r}")
 
     signer = keys.present.services_key
-    stamp = identity.stamp or mutual_tls.NO_STAMP
+    name, stamp = name_and_stamp(node, principal)
     now = datetime.datetime.fromtimestamp(node.wall_ms() / 1000, datetime.UTC)
     chain = [
         service_certificate(
-            mutual_tls.spiffe_id_of(node.cluster, identity.name),
+            mutual_tls.spiffe_id_of(node.cluster, name),
             stamp,
             mutual_tls.server_name_of(service) if service else "",
             requested_key(request.request, mutual_tls.PURPOSE),

@@ -365,7 +365,8 @@ async def test_service_that_has_served_plaintext_does_not_enforce_itself(
     server: LocalServer, is_restarting: bool
 ) -> None:
     if is_restarting:
-        await server.registry.write([Deregister("orders", "o-1")])
+        async with connected(server, await allow(server, "ann", admin=True)) as peer:
+            await peer.write(Deregister("orders", "o-1"))
         assert not server.node.catalog.rows("orders")
 
     assert not await first_admission(server, "orders")
