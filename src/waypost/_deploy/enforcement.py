@@ -84,6 +84,11 @@ def protection_lines(state: Protection) -> list[str]:
         lines.append(f"Instances with an outdated list of callers: {_names(state.outdated)}.")
     if state.unreported:
         lines.append(f"Instances that have not reported their callers: {_names(state.unreported)}.")
+    if state.open_to_neighbors:
+        lines.append(
+            "Instances whose own port the other programs of their machine can reach: "
+            f"{_names(state.open_to_neighbors)}. Install nftables there, and deploy again."
+        )
     if state.is_expected and state.setting != "enforced":
         lines.append(
             "An instance's file has mtls = \"enforced\". Run 'waypost apply' with that file."
@@ -98,7 +103,8 @@ def protection_lines(state: Protection) -> list[str]:
 
 def _summary(state: Protection) -> str:
     if state.is_enforced:
-        mode = "enforced, with a bypass" if state.bypasses else "enforced"
+        has_bypass = state.bypasses or state.open_to_neighbors
+        mode = "enforced, with a bypass" if has_bypass else "enforced"
     elif state.unconfirmed:
         mode = f"set to {state.setting}, but not confirmed"
     else:

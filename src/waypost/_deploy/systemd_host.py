@@ -134,6 +134,18 @@ def comment_of(name: str) -> str | None:
     return None
 
 
+def user_id_of(name: str) -> int | None:
+    """Return the id of a user, or None if the user does not exist."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+    import pwd
+
+    try:
+        return pwd.getpwnam(name).pw_uid
+    except KeyError:
+        return None
+
+
 def owner_of(path: Path) -> str:
     """Return the user that owns a file, or "" if the file or the user does not exist."""
     if sys.platform == "win32":

@@ -4,7 +4,7 @@ Each replica of each version has its own unit. One target for each program lists
 start at boot, and stores the ``AcceptedVersion``. Replacing that file is the only step that accepts
 a version, so a boot always starts the accepted one. See systemd.unit(5) and systemd.exec(5).
 
-No unit runs anything as root, and none contains the value of a variable.
+No unit of a program runs anything as root, and none contains the value of a variable.
 """
 
 import re
@@ -53,6 +53,12 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a one-time job, the key under which a deploy records its success. Otherwise, ""."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
+    proxy_ports: tuple[int, ...] = ()
+    """Those of ``ports`` that the deploy has chosen for the upstreams without a fixed port."""
+    loopback_ports: tuple[int, ...] = ()
+    """Those of ``ports`` that other programs must not reach on loopback."""
+    machine_ports: tuple[int, ...] = ()
+    """Those of ``ports`` that other programs must not reach at any address of the machine."""
 
     @property
     def account(self) -> str:
@@ -217,6 +223,11 @@ def _permissions(spec: UnitSpec) -> list[str]:
     if any(port < _UNPRIVILEGED_PORT_MIN for port in spec.mark.ports):
         lines.append("AmbientCapabilities=CAP_NET_BIND_SERVICE")
     return lines
+
+
+def claim_text(mark: Mark, user: str) -> str:
+    """Return the lines of a unit that name its ports and its user."""
+    return _text(mark, [], "[Service]", [f"User={user}"])
 
 
 def timer_text(mark: Mark, schedule: str) -> str:

@@ -31,6 +31,7 @@ from waypost._proxy.inbound.program import LocalRoute, Probe, Program
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._supervisor.mtls_addresses import ProxyPort, report_bypasses, route_to
 from waypost._supervisor.mtls_thread import ProxyThread
+from waypost._supervisor.private_ports import LOADED_FILE
 from waypost._supervisor.program_server import ProgramServer
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
@@ -70,6 +71,7 @@ class ProtectedServer(ProgramServer):
         port: int | None,
         open_paths: Sequence[str],
         expects_enforcement: bool,
+        is_deployed: bool = False,
     ) -> None:
         """Prepare the proxy, which ``watch`` starts.
 
@@ -79,6 +81,7 @@ class ProtectedServer(ProgramServer):
         super().__init__(settings, listener, secret, load_from)
         self._port = ProxyPort(port)
         self._open_paths = open_paths
+        self._is_deployed = is_deployed
         self._may_be_bypassed = port is not None
         """Whether it is only a warning, and no error, if the program's main port is exposed.
 
@@ -164,6 +167,9 @@ class ProtectedServer(ProgramServer):
                     )
                     next_scan_s = loop.time() + scan_pause_s
                     scan_pause_s = min(2 * scan_pause_s, _SCAN_S_MAX)
+
+                is_open = self._is_deployed and not LOADED_FILE.exists()
+                proxy.authorizer.is_open_to_neighbors = is_open
 
                 await self._follow_program(core, proxy)
                 await wait_for_event(self._wake, _LOOK_S)

@@ -446,6 +446,7 @@ class Fleet:
                 "write_file": self._write_file,
                 "comment_of": self._comment_of,
                 "owner_of": self._owner_of,
+                "user_id_of": self._user_id_of,
                 "ensure_user": self._ensure_user,
                 "journal_lines": self._journal_lines,
                 "logged_ending": lambda *_: "was killed by signal 11",
@@ -489,6 +490,10 @@ class Fleet:
     def _comment_of(self, name: str) -> str | None:
         user = self.current.users.get(name)
         return user[0] if user else None
+
+    def _user_id_of(self, name: str) -> int | None:
+        users = list(self.current.users)
+        return 900 + users.index(name) if name in users else None
 
     def _owner_of(self, path: Path) -> str:
         return self.current.owner_of(path)

@@ -216,6 +216,9 @@ class Host:
 
         names = words[words.index("--") + 1 :]
         assert names, f"{command} needs a unit."
+        if names == ("waypost-neighbors.service",):
+            self._run_guard(is_running=action == "restart")
+            return 0, ""
         if action == "show":
             return 0, "\n\n".join(map(self._properties, names))
         if action == "reset-failed":
@@ -263,6 +266,13 @@ class Host:
                 self.states[unit] = "failed"
             self._changes.pop(unit, None)
             self.fleet.record(f"stop {title_of(unit)} {self.name}")
+
+    def _run_guard(self, *, is_running: bool) -> None:
+        loaded = self.root / "run/waypost-neighbors/loaded"
+        loaded.parent.mkdir(parents=True, exist_ok=True)
+        loaded.unlink(missing_ok=True)
+        if is_running and "nft" not in self.failing:
+            loaded.touch()
 
     def _begin_stop(self, unit: str) -> None:
         state = self.states.get(unit)

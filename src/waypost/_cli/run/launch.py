@@ -41,6 +41,7 @@ from waypost._proxy.outbound.upstreams import (
     open_in_pair,
     open_in_variable,
 )
+from waypost._supervisor.private_ports import take_proxy_ports
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
 if TYPE_CHECKING:
@@ -180,6 +181,7 @@ def _open_upstreams(
     if arguments:
         require_proxy()
 
+    local_ports = take_proxy_ports()
     upstreams: list[Upstream] = []
     local_addresses: dict[str, str] = {}
     for text, port_variable in _pair_hosts_with_ports(arguments, environment):
@@ -192,12 +194,12 @@ def _open_upstreams(
         if ":" in text:
             upstreams.append(open_fixed(text))
         elif port_variable is not None:
-            host, port, upstream = open_in_pair(text, port_variable, environment)
+            host, port, upstream = open_in_pair(text, port_variable, environment, local_ports)
             local_addresses[text] = host
             local_addresses[port_variable] = port
             upstreams.append(upstream)
         else:
-            value, opened = open_in_variable(text, environment)
+            value, opened = open_in_variable(text, environment, local_ports)
             local_addresses[text] = value
             upstreams += opened
 

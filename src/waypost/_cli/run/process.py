@@ -269,6 +269,7 @@ def _server_of(
             port=options.get("mtls_port"),
             open_paths=value_of(options, "open"),
             expects_enforcement=file_entry is not None and file_entry.mtls == "enforced",
+            is_deployed=invocation.confirmation is not None,
         )
 
     if file_entry is not None and not is_given("port"):

@@ -15,15 +15,17 @@ by itself if the registry shows that a deploy with a higher number has replaced 
 
 from collections.abc import Collection
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion, Beginning, Inheritance, LocalSpec
-from waypost._deploy.on_machine import conflicts, env_files, migration
+from waypost._deploy.on_machine import conflicts, env_files, migration, neighbors
 from waypost._deploy.on_machine.accepted_programs import AcceptedPrograms
 from waypost._deploy.on_machine.leftovers import Leftovers
+from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder, local_spec_of
 from waypost._deploy.on_machine.trial_units import TrialUnits
@@ -34,6 +36,9 @@ from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import states_of, systemctl
 from waypost._os.machine_id import machine_id
 from waypost._protocol.native.applications import Confirmation, environment_of
+
+_NAMED_FILES_MAX: Final = 10
+"""The number of files that a message names."""
 
 
 class Installation:
@@ -56,6 +61,7 @@ class Installation:
         self._release = release
         self._source = release.source
         self._machine = machine
+        self._root = root
         self.machine_id = machine_id(root)
 
         self.files = UnitFiles(root, release.source)
@@ -63,7 +69,7 @@ class Installation:
         self._volumes = Volumes(release, root)
         self._stopper = UnitStopper(self.files, machine, root)
 
-        settings = ReplicaSettings(release, machine, self.files, self.state, self._volumes)
+        settings = ReplicaSettings(release, machine, root, self.files, self.state, self._volumes)
         self.accepted = AcceptedPrograms(release, machine, root, self.files, self.state, settings)
         self.trials = TrialUnits(
             release, machine, root, self.files, self.state, settings, self._volumes, self._stopper
@@ -71,6 +77,8 @@ class Installation:
         self.leftovers = Leftovers(
             self.files, self._stopper, self.state, self._volumes, self.trials.unit_names
         )
+
+        self._has_warned_of_ports = False
 
         # ``begin`` sets the remaining attributes.
         self._deploy = 0
@@ -131,11 +139,25 @@ class Installation:
         for name in beginning.kept:
             self.accepted.rewrite_units(name)
         self.leftovers.remove(program=None)  # This also makes systemd read the rewritten units.
+        self._protect_ports()
         self._delete_unused_tokens()
 
         versions = self.accepted.versions()
         for name in beginning.staying:
             self._confirm_accepted(name, versions[name])
+
+    def _protect_ports(self) -> None:
+        with machine_lock(self._root):
+            neighbors.protect(self._root)
+        self._warn_of_open_ports()
+
+    def _warn_of_open_ports(self) -> None:
+        if not self._has_warned_of_ports and (fault := neighbors.fault(self._root)):
+            self._has_warned_of_ports = True
+            tell(
+                f"{self._machine}: The programs here can reach each other's proxies and bypass "
+                f"mutual TLS, because Waypost's firewall rules are missing. {fault}"
+            )
 
     def _disown(self) -> None:
         """Turn the units of the machine that this one is a copy of into leftovers."""
@@ -189,6 +211,14 @@ class Installation:
 
     def _create_volumes(self) -> None:
         self._volumes.create()
+        if unreadable := self._volumes.unreadable_files():
+            more = len(unreadable) - _NAMED_FILES_MAX
+            names = ", ".join(unreadable[:_NAMED_FILES_MAX]) + (f" and {more} more" * (more > 0))
+            tell(
+                f"{self._machine}: The volumes and temporary paths do not get {names}, which their "
+                "programs cannot read in the release. If a program needs such a file, copy it "
+                "into the volume, or make it readable for a temporary path."
+            )
         if hidden := self._volumes.hidden_files():
             tell(
                 f"{self._machine}: A volume hides the release's {hidden[0]}, because only a new "
@@ -202,6 +232,7 @@ class Installation:
         if not job_key:  # If this process is killed, a later deploy must be able to stop the trial.
             self._confirm(name, version)
         self.trials.start(name, version, job_key=job_key, revision=self._revision)
+        self._warn_of_open_ports()
 
     def accept(self, name: str) -> AcceptedVersion:
         """Make a trial permanent, and begin to stop the program's other units."""
@@ -256,6 +287,7 @@ class Installation:
 
         self._stopper.draining.pop(name, None)
         self.leftovers.remove(name)
+        self._protect_ports()
         return []
 
     # The end of a deploy
@@ -276,6 +308,7 @@ class Installation:
         """Remove all trials, and start the accepted versions again."""
         self.trials.forget_all()
         self.leftovers.remove(program=None)
+        self._protect_ports()
 
         # A program that leaves with its data is not started. The user may have stopped it in order
         # to copy that data to its new machine.
@@ -288,6 +321,7 @@ class Installation:
     def remove_remains(self) -> None:
         """Delete the last units, saved files and tokens, once all programs have been removed."""
         self._stopper.delete(list(self.leftovers.find(program=None)))
+        self._protect_ports()
         self.state.keep_only(())
         self.state.delete_tokens()
 

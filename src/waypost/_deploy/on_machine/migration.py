@@ -114,7 +114,8 @@ def ignores_its_port(program: LocalProgram, mark: units.Mark) -> bool:
 
     # The program may read $PORT by itself. That port is the last one before a free mtls_port.
     has_free_mtls_port = program.options.get("mtls_port") == 0
-    return listening_process(mark.ports[-2 if has_free_mtls_port else -1]) is None
+    ports = [port for port in mark.ports if port not in mark.proxy_ports]
+    return listening_process(ports[-2 if has_free_mtls_port else -1]) is None
 
 
 def _read_note(state: MachineState, topic: str) -> _NamesByProgram:

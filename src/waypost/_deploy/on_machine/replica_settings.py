@@ -8,25 +8,22 @@ the release folder has no effect.
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Final
 
 from waypost._application import program_checks
 from waypost._application.files import DEFAULT_FILE
+from waypost._application.local_programs import LocalProgram
 from waypost._application.variables import env_file_text
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
-from waypost._deploy.on_machine import env_files
+from waypost._deploy.on_machine import env_files, neighbors
 from waypost._deploy.on_machine.survey import ReleaseFolder, variables_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.state import MachineState
 from waypost._deploy.units import Mark, UnitSpec
 from waypost._protocol.native.applications import instance_id_of
-from waypost.errors import Rejected
-
-_PORTS: Final = range(20_000, 30_000)
-"""The ports for replicas, which are below those that Linux gives to outgoing connections."""
+from waypost._supervisor.private_ports import PROXY_PORTS_VARIABLE
 
 
 class ReplicaSettings:
@@ -36,12 +33,14 @@ class ReplicaSettings:
         self,
         release: ReleaseFolder,
         machine: str,
+        root: Path,
         files: UnitFiles,
         state: MachineState,
         volumes: Volumes,
     ) -> None:
         self._release = release
         self._machine = machine
+        self._root = root
         self._files = files
         self._state = state
         self._volumes = volumes
@@ -93,7 +92,10 @@ class ReplicaSettings:
         options = ["--file", str(folder / DEFAULT_FILE), "--version", described.version]
         volume_user = self._volumes.user_of(name)
         variables = variables_of(folder, self._files.account(name), program, volume_user)
-        ports = [port for _, port in program_checks.fixed_ports(program)]
+        fixed_ports = list(program_checks.fixed_ports(program))
+        ports = [port for _, port in fixed_ports]
+        loopback_ports = [port for key, port in fixed_ports if key.startswith("upstreams.")]
+        machine_ports = list[int]()
 
         if program.environment:
             options += "--namespace", program.environment
@@ -103,6 +105,10 @@ class ReplicaSettings:
             port = program.options.get("port") or self._free_port(ports, own_ports)
             ports.append(port)
             variables["PORT"] = str(port)
+            if "mtls_port" in program.options:  # The program may then listen on all addresses.
+                machine_ports.append(port)
+            elif program.options.get("mtls"):
+                loopback_ports.append(port)
             machine = described.machine or self._machine
             options += "--id", instance_id_of(machine, described.version, number)
 
@@ -114,12 +120,21 @@ class ReplicaSettings:
             ports.append(mtls_port)
             options += "--mtls-port", str(mtls_port)
 
+        proxy_ports = list[int]()
+        for _ in range(_count_proxy_ports(program)):
+            proxy_ports.append(self._free_port([*ports, *proxy_ports], own_ports))
+        if proxy_ports:
+            variables[PROXY_PORTS_VARIABLE] = ",".join(map(str, proxy_ports))
+
         saved_files = self._saved_files(name, described)
         mark = Mark(
             source=self._release.source,
             program=name,
             version=described.version,
-            ports=tuple(ports),
+            ports=(*ports, *proxy_ports),
+            proxy_ports=tuple(proxy_ports),
+            loopback_ports=(*loopback_ports, *proxy_ports),
+            machine_ports=tuple(machine_ports),
             runs_to_end=program.kind == "job",
             job_key=described.job_key,
             namespace=self._release.namespace,
@@ -171,11 +186,9 @@ class ReplicaSettings:
             if port not in taken:
                 return port
 
-        used = set(taken)
-        for _, mark in self._files.all_marks():
-            used.update(mark.ports)
+        return neighbors.free_port(self._root, taken)
 
-        for port in _PORTS:
-            if port not in used and not program_checks.is_in_use(port):
-                return port
-        raise Rejected(f"The ports {_PORTS[0]} to {_PORTS[-1]} are all in use. Stop some programs.")
+
+def _count_proxy_ports(program: LocalProgram) -> int:
+    """Return an upper bound for the upstreams in variables, each of which may name several."""
+    return sum(value.lower().count(".waypost") for value in program.upstreams.values())

@@ -19,6 +19,7 @@ from waypost._application.excerpts import SEARCHED_LINES, excerpt_of
 from waypost._deploy import restarts, units
 from waypost._deploy import systemd_host as host
 from waypost._deploy.messages import AcceptedVersion, Trial
+from waypost._deploy.on_machine import neighbors
 from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder, stops_first
@@ -194,6 +195,7 @@ class TrialUnits:
                 text = units.service_text(spec, is_trial=True, rivals=displaced)
                 self._state.store_owner(spec.mark)
                 host.write_file(self._files.directory / unit, text)
+            neighbors.protect(self._root)
 
     # Watching a trial
 

@@ -17,16 +17,19 @@ import select
 import socket
 import sys
 import tempfile
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from waypost._deploy import connection, systemd_host, units
 from waypost._deploy.connection import in_background, write_all
+from waypost._deploy.on_machine import neighbors
 from waypost._deploy.operate.channel import CHUNK_BYTES, Channel, Enter
 from waypost._deploy.operate.inventory import DeployedProgram
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import systemctl
+from waypost._supervisor.private_ports import PROXY_PORTS_VARIABLE
 from waypost.errors import Rejected
 
 _ONE_OFF_VERSION: Final = "exec"
@@ -54,28 +57,30 @@ def serve(channel: Channel) -> None:
     program = channel.expect(Enter).program
     unit = f"{program.account}@{_ONE_OFF_VERSION}-{secrets.token_hex(4)}.service"
 
-    try:
-        with _start(program, unit) as unit_socket:
-            _relay(channel, unit_socket)
-    finally:
-        systemctl("stop", [unit], check=False)
+    root = Path("/")
+    with neighbors.one_off_ports(root, unit, _unit_text(root, program)) as proxy_ports:
+        try:
+            with _start(program, unit, proxy_ports) as unit_socket:
+                _relay(channel, unit_socket)
+        finally:
+            systemctl("stop", [unit], check=False)
 
 
-def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: str) -> list[str]:
+def start_command(
+    root: Path,
+    program: DeployedProgram,
+    unit: str,
+    socket_path: str,
+    proxy_ports: Sequence[int] = (),
+) -> list[str]:
     """Return the command that starts a transient unit with the settings of a program.
 
     Raises:
         Rejected: The accepted version's unit has format 1, or it or its release folder is gone.
     """
-    if not program.build:
-        raise Rejected(
-            f"An earlier build of Waypost has deployed {program.title}, and cannot run a command. "
-            "Deploy the current release again. If you have, the program needs its next version."
-        )
-
     [replica] = units.replica_names(program.account, program.version, 1)
     # systemd expands "%n" to the unit's name only in a file, so do that here.
-    text = _unit_text(root, program, replica).replace("%n", unit)
+    text = _unit_text(root, program).replace("%n", unit)
 
     options = ["--quiet", "--collect", f"--unit={unit}"]
     options.append(f"--description=waypost exec {program.title}")
@@ -93,6 +98,9 @@ def start_command(root: Path, program: DeployedProgram, unit: str, socket_path: 
             command = value.split()
         elif key == "BindPaths" and replica in value:
             options.append(f"--property={_temporary_mount(value)}")
+        elif value.startswith(f"{PROXY_PORTS_VARIABLE}="):  # The replica uses its own ports.
+            ports = ",".join(map(str, proxy_ports))
+            options.append(f"--property={key}={PROXY_PORTS_VARIABLE}={ports}")
         elif key not in _OWN_SETTINGS:
             options.append(f"--property={line}")
 
@@ -114,8 +122,15 @@ def _temporary_mount(binding: str) -> str:
     return f"TemporaryFileSystem={path}:mode=1777"
 
 
-def _unit_text(root: Path, program: DeployedProgram, replica: str) -> str:
+def _unit_text(root: Path, program: DeployedProgram) -> str:
     """Return a replica's unit file, or the copy that a deploy has saved for a finished job."""
+    if not program.build:
+        raise Rejected(
+            f"An earlier build of Waypost has deployed {program.title}, and cannot run a command. "
+            "Deploy the current release again. If you have, the program needs its next version."
+        )
+
+    [replica] = units.replica_names(program.account, program.version, 1)
     saved_job_unit = MachineState(root, program.source).saved_file(
         program.name, program.version, "unit"
     )
@@ -129,7 +144,7 @@ def _unit_text(root: Path, program: DeployedProgram, replica: str) -> str:
     )
 
 
-def _start(program: DeployedProgram, unit: str) -> socket.socket:
+def _start(program: DeployedProgram, unit: str, proxy_ports: Sequence[int]) -> socket.socket:
     """Start the unit, and return the socket that is its input and its output."""
     assert sys.platform != "win32"
     with (
@@ -141,7 +156,8 @@ def _start(program: DeployedProgram, unit: str) -> socket.socket:
         listener.listen()
         listener.settimeout(_CONNECT_S)
 
-        started = systemd_host.run(*start_command(Path("/"), program, unit, path), check=False)
+        command = start_command(Path("/"), program, unit, path, proxy_ports)
+        started = systemd_host.run(*command, check=False)
         if started.returncode == 0:
             with suppress(TimeoutError):
                 return listener.accept()[0]

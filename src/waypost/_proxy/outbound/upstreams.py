@@ -13,8 +13,9 @@ it in one of three ways:
 
 import re
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from itertools import repeat
 from typing import Final, NamedTuple
 
 from waypost._net.host_port import join_host_port
@@ -26,7 +27,7 @@ from waypost.errors import Invalid
 from waypost.model import validate_service
 
 LOOPBACK: Final = "127.0.0.1"
-_ANY_PORT: Final = 0
+_ANY_PORTS: Final = repeat(0)
 BACKLOG: Final = 4_096
 """The default maximum of Linux. A program may open many connections before the proxy runs."""
 _LOCAL_SCHEMES: Final = {
@@ -109,7 +110,9 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
     )
 
 
-def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstream]]:
+def open_in_variable(
+    name: str, env: Mapping[str, str], local_ports: Iterator[int] = _ANY_PORTS
+) -> tuple[str, list[Upstream]]:
     """Listen for each service in a variable, and return the new value with the upstreams.
 
     Raises:
@@ -123,7 +126,7 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
         if match.start() not in address_starts:
             return match[0]
 
-        upstream = _open_address(match, value)
+        upstream = _open_address(match, value, next(local_ports))
         upstreams.append(upstream)
         return _local_address(match, upstream)
 
@@ -138,7 +141,7 @@ def open_in_variable(name: str, env: Mapping[str, str]) -> tuple[str, list[Upstr
     return new_value, upstreams
 
 
-def _open_address(match: re.Match[str], value: str) -> Upstream:
+def _open_address(match: re.Match[str], value: str, local_port: int) -> Upstream:
     """Listen for the service whose address was matched in the value of a variable."""
     scheme = (match["scheme"] or "").lower()
     port = int(match["port"] or 0) or None  # The port 0 counts as no port.
@@ -146,7 +149,7 @@ def _open_address(match: re.Match[str], value: str) -> Upstream:
     validate_host(host)
 
     warning = bypass_warning(scheme, host, port, value)
-    return Upstream(scheme, host, port, [_listen(LOOPBACK, _ANY_PORT)], warning)
+    return Upstream(scheme, host, port, [_listen(LOOPBACK, local_port)], warning)
 
 
 def _local_address(match: re.Match[str], upstream: Upstream) -> str:
@@ -160,7 +163,7 @@ def _local_address(match: re.Match[str], upstream: Upstream) -> str:
 
 
 def open_in_pair(
-    host_name: str, port_name: str, env: Mapping[str, str]
+    host_name: str, port_name: str, env: Mapping[str, str], local_ports: Iterator[int] = _ANY_PORTS
 ) -> tuple[str, str, Upstream]:
     """Listen for a service whose host and port are in two variables, and return their new values.
 
@@ -180,7 +183,7 @@ def open_in_pair(
     refuse_unusable(scheme)
 
     port = int(env[port_name]) or None
-    listener = _listen(LOOPBACK, _ANY_PORT)
+    listener = _listen(LOOPBACK, next(local_ports))
     upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host, port))
     return LOOPBACK, str(listener.getsockname()[1]), upstream
 

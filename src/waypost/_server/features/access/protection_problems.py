@@ -4,11 +4,12 @@ An *admission* lists the callers that may connect to a service. Each inbound pro
 digest of the admission that it applies, and is *behind* if that is not the current one. A service
 is *enforced* if its proxies must refuse all other callers.
 
-A periodic review looks for three kinds of problem:
+A periodic review looks for four kinds of problem:
 
 - The renewal of a proxy's certificate is overdue.
 - A proxy has been behind for ``GRACE_NS``.
 - A proxy's own file asks for enforcement, but the service has not been enforced for ``GRACE_NS``.
+- A machine cannot keep its other programs away from an enforced program's own port.
 """
 
 import asyncio
@@ -45,6 +46,10 @@ _NOT_ENFORCED: Final = (
     "Anyone can call {0}, although its file has mtls = \"enforced\". Run 'waypost apply' with that "
     "file, or change the file and restart the instances."
 )
+_OPEN_TO_NEIGHBORS: Final = (
+    "Other programs on the same machine can bypass mutual TLS for {0}. Install nftables there, and "
+    "deploy again."
+)
 
 _Behind = dict[tuple[InstanceId, bytes], int]
 """The time since which an instance has been behind, by its id and the digest that it reports."""
@@ -76,6 +81,8 @@ class ProtectionProblems:
         """The instances of each service that are behind."""
         self._unenforced_since_ns: dict[ServiceName, int] = {}
         """The time since which each service is not enforced, although a file expects that."""
+        self._open_to_neighbors: dict[ServiceName, str] = {}
+        """A note on the instances of each enforced service whose own port is unprotected."""
         self._reviewed_ns = 0
         """The time at which the latest review began."""
         self._task: asyncio.Task[None] | None = None
@@ -97,6 +104,7 @@ class ProtectionProblems:
                 self._overdue = {}
                 self._behind = {}
                 self._unenforced_since_ns = {}
+                self._open_to_neighbors = {}
 
     def _close(self) -> None:
         if self._task is not None:
@@ -106,6 +114,7 @@ class ProtectionProblems:
         overdue = dict[ServiceName, str]()
         behind = dict[ServiceName, _Behind]()
         unenforced_since_ns = dict[ServiceName, int]()
+        open_to_neighbors = dict[ServiceName, str]()
 
         async for service in cooperatively(services):
             await in_slices(self._reports.expire(service))
@@ -123,6 +132,10 @@ class ProtectionProblems:
             if lagging := await self._find_behind(service, instances, admission):
                 behind[service] = lagging
 
+            open_ids = sorted(report.id for report in reports if report.is_open_to_neighbors)
+            if open_ids and admission.is_enforced:
+                open_to_neighbors[service] = f"at {listed(open_ids)}"
+
             # Enforcement has to wait until a rolling update has replaced the other instances.
             can_be_enforced = all(
                 reported.is_lost or has_mutual_tls(reported.instance) for reported in instances
@@ -135,6 +148,7 @@ class ProtectionProblems:
 
         self._overdue = overdue
         self._behind = behind
+        self._open_to_neighbors = open_to_neighbors
         self._unenforced_since_ns = unenforced_since_ns
 
     async def _find_behind(
@@ -162,6 +176,9 @@ class ProtectionProblems:
 
         if self._node.is_cut_off:
             return
+
+        notes = {name: note for name, note in self._open_to_neighbors.items() if shows(name)}
+        yield from per_service("MtlsNotEnforced", "error", "neighbors", _OPEN_TO_NEIGHBORS, notes)
 
         # Only the differences that began before this time are problems.
         before_ns = self._node.clock() - GRACE_NS

@@ -1,0 +1,26 @@
+"""What ``waypost run`` knows of the rules of ``_deploy/on_machine/neighbors.py``."""
+
+import os
+from collections.abc import Iterator
+from itertools import repeat
+from pathlib import Path
+from typing import Final
+
+from waypost.errors import Invalid
+
+GUARD_NAME: Final = "waypost-neighbors"
+LOADED_FILE: Final = Path("/run", GUARD_NAME, "loaded")
+"""Exists while the rules are in force."""
+PROXY_PORTS_VARIABLE: Final = "_WAYPOST_PROXY_PORTS"
+"""The ports that the rules protect for a unit's proxy, separated by commas."""
+
+
+def take_proxy_ports() -> Iterator[int]:
+    """Return the ports for upstreams without a fixed one. Outside a deploy, each is 0, for any."""
+    text = os.environ.pop(PROXY_PORTS_VARIABLE, "")  # The program may itself use 'waypost run'.
+    return _reserved(text) if text else repeat(0)
+
+
+def _reserved(text: str) -> Iterator[int]:
+    yield from map(int, text.split(","))
+    raise Invalid("The unit has fewer ports than the program has upstreams. Deploy it again.")

@@ -1,0 +1,55 @@
+"""Tests for the firewall rules that keep deployed programs away from each other's ports."""
+
+import re
+
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.tables import service, timer, worker
+
+API = service("api") + 'services.api.mtls = "enforced"\n'
+
+
+def _rules(fleet: Fleet) -> str:
+    file = fleet.m1.root / "etc/waypost-neighbors.nft"
+    return file.read_text() if file.exists() else ""
+
+
+def _owners(fleet: Fleet) -> dict[int, str]:
+    """Return the user that may reach each private port."""
+    users = dict(enumerate(fleet.m1.users, 900))
+    pairs = re.findall(r"(\d+) \. (\d+)", _rules(fleet))
+    return {int(port): users[int(user)] for port, user in pairs}
+
+
+def test_machine_without_a_private_port_gets_no_rules(fleet: Fleet) -> None:
+    fleet.install("r1", service("api"))
+
+    assert not _rules(fleet)
+    assert not (fleet.m1.units / "waypost-neighbors.service").exists()
+
+
+def test_rules_exist_before_a_trial_starts_and_follow_the_versions(fleet: Fleet) -> None:
+    fleet.install("r1", API)
+    seen = list[dict[int, str]]()
+    fleet.after["start api r2 m1"] = lambda: seen.append(_owners(fleet))
+
+    fleet.install("r2", API)
+
+    assert seen == [{20000: "shop-api", 20001: "shop-api"}]
+    assert _owners(fleet) == {20001: "shop-api"}
+
+
+def test_optional_mutual_tls_protects_the_port_too(fleet: Fleet) -> None:
+    fleet.install("r1", API.replace("enforced", "optional"))
+
+    assert _owners(fleet) == {20000: "shop-api"}
+
+
+def test_proxy_belongs_to_the_user_that_runs_its_program(fleet: Fleet) -> None:
+    mail = worker("mail", volumes=["storage"]) + 'workers.mail.upstreams.A = "http://api.waypost"\n'
+    report = timer("report") + 'jobs.report.upstreams.A = "http://api.waypost"\n'
+
+    fleet.install("r1", service("api") + mail + report)
+
+    [volume_user] = fleet.m1.values("shop-mail@*.service", "User")
+    assert volume_user != "shop-mail"
+    assert sorted(_owners(fleet).values()) == sorted([volume_user, "shop-report"])
