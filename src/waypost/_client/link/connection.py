@@ -529,6 +529,7 @@ async def open_connection(
     registry = None if origin.registry is None else origin.registry.present()
     fingerprint = "" if registry is None else registry.fingerprint
     jwt_file = None if registry is None else registry.jwt_file
+    has_token = registry is not None and bool(registry.token)
     if is_remembered and not fingerprint:  # The connection file has been replaced.
         raise Unavailable("a remembered address needs a fingerprint")
 
@@ -541,7 +542,9 @@ async def open_connection(
     try:
         addresses = await server_names().resolve(address.host)
         async with _response_timeout(timeout_s):
-            await connect_to_node(connection, addresses, address.port, fingerprint, tls_began.set)
+            await connect_to_node(
+                connection, addresses, address.port, fingerprint, tls_began.set, has_token=has_token
+            )
             if jwt_file is None:
                 body = await _say_hello(connection, origin, registry.token if registry else "")
             else:

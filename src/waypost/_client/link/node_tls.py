@@ -1,18 +1,27 @@
 """Opens the transport to a node, using TLS 1.3 if the connection string has a fingerprint.
 
 A client with a fingerprint only communicates with nodes of that registry. It never falls back to
-plaintext, regardless of the server's response.
+plaintext, regardless of the server's response. Without a fingerprint, a connection that will carry
+a token is opened only to loopback.
 """
 
 import asyncio
 import ssl
 from collections.abc import Callable, Sequence
 from functools import cache
+from typing import Final
 
 from waypost._installation import RestartNeededError
 from waypost._net.host_names import connect_to_any
+from waypost._net.ip import is_loopback
 from waypost._net.tls import KEY_EXCHANGE, TlsTransport
 from waypost.errors import Unavailable
+
+_NEEDS_FINGERPRINT: Final = (
+    "The connection string has no fingerprint, so a token would travel to another machine in "
+    "plaintext. Append the '#FINGERPRINT' with which every connection string from 'waypost allow' "
+    "ends. If the registry is open and prints none, remove the token, or run 'waypost secure'."
+)
 
 
 class WrongRegistry(Unavailable):
@@ -29,16 +38,24 @@ async def connect_to_node(
     port: int,
     fingerprint: str = "",
     on_handshake: Callable[[], None] = lambda: None,
+    *,
+    has_token: bool = False,
 ) -> None:
     """Connect to a node's IP address, and verify its certificate if a fingerprint is given.
 
     ``on_handshake`` is called when the node has accepted the connection and TLS begins.
+    ``has_token`` is True if the connection will carry a token.
 
     Raises:
         OSError: The connection failed.
-        Unavailable: TLS or the verification failed.
+        Unavailable: TLS or the verification failed, or a token would leave the machine without TLS.
     """
     if not fingerprint:
+        if has_token:
+            # Judge the resolved addresses, because any host name may lead to another machine.
+            addresses = list(filter(is_loopback, addresses))
+            if not addresses:
+                raise Unavailable(_NEEDS_FINGERPRINT)
         await connect_to_any(protocol, addresses, port)
         return
 

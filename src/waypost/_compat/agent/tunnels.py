@@ -27,6 +27,7 @@ from waypost._net.http.h1_responses import ResponseReader
 from waypost._net.http.stream import Request as RequestHead
 from waypost._net.http.stream import index_of, without
 from waypost._protocol.access.addresses import Address
+from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._server.api.http_server.errors import ERROR_HEADER
@@ -214,8 +215,12 @@ class Tunnels:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR):
                 addresses = await server_names().resolve(self._address.host)
-                await connect_to_node(tunnel, addresses, self._address.port, self._fingerprint)
                 tunnel.hello = msgspec.structs.replace(self._hello(), api=api)
+                has_default_token = tunnel.hello.default_hash != sha256_of("")
+                has_token = bool(tunnel.hello.token) or has_default_token
+                await connect_to_node(
+                    tunnel, addresses, self._address.port, self._fingerprint, has_token=has_token
+                )
                 await tunnel.exchange(encode_frame(wire.AGENT_TUNNEL, 1, wire.encode(tunnel.hello)))
         except (OSError, WaypostError) as error:
             why = str(error) or "no response"

@@ -9,6 +9,7 @@ The following forms are accepted:
     10.0.0.1:8300                                  addresses only
 
 If the string has a fingerprint, the client uses TLS and connects only to nodes of that registry.
+Without one, it sends its token only to loopback.
 Tokens are secret, so they never appear in a repr or an error message.
 """
 

@@ -1,0 +1,77 @@
+"""Without a fingerprint, a token goes only to loopback."""
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from waypost._client.link import node_tls
+from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._compat.agent.tunnels import NotSent, Tunnels
+from waypost._net.host_names import server_names
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.native.agent_wire import AgentTunnel
+from waypost.errors import Unavailable
+
+NODE = Address("node.test", 8300)
+REMOTE = "192.0.2.1"
+
+
+@pytest.fixture
+def dialed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Record the addresses that a client would connect to, and refuse them."""
+    dialed = list[str]()
+
+    async def connect(_: asyncio.Protocol, addresses: Sequence[str], __: int) -> None:
+        dialed.extend(addresses)
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(node_tls, "connect_to_any", connect)
+    return dialed
+
+
+def resolve_to(monkeypatch: pytest.MonkeyPatch, addresses: list[str]) -> None:
+    async def resolve(*_: object) -> list[str]:
+        return addresses
+
+    monkeypatch.setattr(type(server_names()), "resolve", resolve)
+
+
+@pytest.mark.parametrize(
+    ("token", "resolved", "expected"),
+    [
+        ("secret", [REMOTE], []),
+        ("secret", [REMOTE, "127.0.1.1", "::1"], ["127.0.1.1", "::1"]),
+        ("", [REMOTE], [REMOTE]),
+    ],
+)
+async def test_client_sends_a_plaintext_token_only_to_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+    dialed: list[str],
+    token: str,
+    resolved: list[str],
+    expected: list[str],
+) -> None:
+    resolve_to(monkeypatch, resolved)
+    # The string names loopback, as it does for a client that has learned the other members there.
+    registry = ConnectionString(addresses=(Address("127.0.0.1", 8300),), token=token)
+    with pytest.raises(Unavailable) as raised:
+        await open_connection(NODE, 1, ClientOrigin(registry))
+    assert (dialed, "#FINGERPRINT" in str(raised.value)) == (expected, not expected)
+
+
+@pytest.mark.parametrize(
+    ("own", "default", "expected"), [("secret", "", []), ("", "secret", []), ("", "", [REMOTE])]
+)
+async def test_agent_opens_no_plaintext_tunnel_for_its_tokens(
+    monkeypatch: pytest.MonkeyPatch, dialed: list[str], own: str, default: str, expected: list[str]
+) -> None:
+    resolve_to(monkeypatch, [REMOTE])
+    hello = AgentTunnel(
+        name="m", address="", token=own, api="consul", default_hash=sha256_of(default)
+    )
+    with pytest.raises(NotSent) as raised:
+        await Tunnels(NODE, "", lambda: hello)._open()
+    assert (dialed, "#FINGERPRINT" in str(raised.value)) == (expected, not expected)
