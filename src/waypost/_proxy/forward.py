@@ -17,7 +17,7 @@ may respond before it has read the whole request, so the upload can outlast the 
 """
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol, TypeVar
 
@@ -102,9 +102,11 @@ class Forwarder:
         has_whole_upload: Whether the whole request has arrived.
         is_half_closed: Whether the caller has closed its sending side.
         awaits_continue: Whether the caller waits for the status 100 before it sends its body.
+        mask: Logs an error and removes its details, or None if the caller may see them.
     """
 
     request: Request
+    mask: Callable[[ProxyError], ProxyError] | None = None
     kept_bytes_max = RETRY_BYTES_MAX
 
     def __init__(self, caller: ServerStream, handler: Handler) -> None:
@@ -240,6 +242,10 @@ class Forwarder:
         """End the call with the proxy's own response."""
         self._send_error(error, self.request)
 
+    def shown(self, error: ProxyError) -> ProxyError:
+        """Return an error as this caller may see it."""
+        return error if self.mask is None else self.mask(error)
+
     def let_caller_repeat(self) -> bool:
         """Refuse the stream, which tells the caller that it can safely send the request again.
 
@@ -252,8 +258,9 @@ class Forwarder:
 
     def _send_error(self, error: ProxyError, request: Request | None) -> None:
         self.call = None
-        self._handler.warn(error)
-        self.caller.send(response_of(error, request))
+        if self.mask is None:
+            self._handler.warn(error)
+        self.caller.send(response_of(self.shown(error), request))
         self.caller.abort()  # The rest of the request has no destination.
 
     # Waiting and canceling

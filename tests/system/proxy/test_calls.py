@@ -74,6 +74,32 @@ async def test_name_of_the_proxy_is_replaced_only_where_needed(
     assert f"\r\n{header}: {(server_name and replaced) or sent}\r\n" in response.text
 
 
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Host": "shop.example.com"},
+        {"Origin": "https://shop.example.com"},
+        {"Sec-Fetch-Site": "cross-site"},
+        {"Host": "localhost", "X-Forwarded-For": "192.0.2.1"},
+    ],
+    ids=str,
+)
+async def test_visitor_gets_a_reference_instead_of_addresses(
+    client: httpx2.AsyncClient, caplog: pytest.LogCaptureFixture, headers: dict
+) -> None:
+    balancer = waypost.Balancer("static:orders=127.0.0.1:1", wait=0)
+    async with proxy_url(balancer, allowed_hosts=["shop.example.com"]) as url:
+        assert "127.0.0.1:1" in (await client.get(url)).text  # A local program gets the details.
+        responses = [await client.get(url, headers=headers) for _ in range(20)]
+
+    for response in responses:
+        text, _, reference = response.text.strip().partition(" Reference: ")
+        assert (response.status_code, text) == (502, "Bad Gateway.")
+        assert "127.0.0.1" not in str(response.headers)
+        assert f"(reference {reference}). Cannot connect to 127.0.0.1:1 " in caplog.text
+    assert caplog.text.count("(reference ") < len(responses)
+
+
 async def test_each_attempt_gets_the_host_that_its_instance_needs(
     client: httpx2.AsyncClient,
 ) -> None:
@@ -147,7 +173,12 @@ async def test_redirect_to_the_service_leads_to_the_proxy(
     [("orders.waypost", True, 200), ("orders.waypost", False, 502), ("shop.test", True, 502)],
 )
 async def test_proxy_verifies_the_service_name_whatever_the_host(
-    client: httpx2.AsyncClient, tmp_path: Path, name: str, is_trusted: bool, status: int
+    caplog: pytest.LogCaptureFixture,
+    client: httpx2.AsyncClient,
+    tmp_path: Path,
+    name: str,
+    is_trusted: bool,
+    status: int,
 ) -> None:
     ca, certificate = certified(name, tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -163,7 +194,7 @@ async def test_proxy_verifies_the_service_name_whatever_the_host(
         response = await client.get(url, headers={"Host": "shop.test"})
 
     assert (response.status_code, len(group.requests)) == (status, int(status == 200))
-    assert status == 200 or "--upstream-ca" in response.text
+    assert status == 200 or "--upstream-ca" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -399,6 +399,23 @@ async def test_health_watch_reads_404_as_unimplemented(proxy: Proxy) -> None:
     assert (await proxy.result())[0] == 12
 
 
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_visitor_gets_the_code_and_a_reference(
+    proxy: Proxy, caplog: pytest.LogCaptureFixture, has_begun: bool
+) -> None:
+    proxy.port.allowed_hosts = ["shop.example.com"]
+    await proxy.call(b"Get", (b"x-forwarded-for", b"192.0.2.1"))
+    if has_begun:
+        proxy.latest.begin()
+        await proxy.settle()
+    proxy.latest.http2.reset_stream(proxy.latest.id, 2)  # INTERNAL_ERROR
+
+    code, message = await proxy.result()
+    text, _, reference = message.partition(" Reference: ")
+    assert (code, text) == (13, "Waypost's proxy: Bad Gateway.")
+    assert f"(reference {reference}). The instance reset" in caplog.text
+
+
 async def test_foreign_authority_is_denied(proxy: Proxy) -> None:
     await proxy.call(b"Get", (b":authority", b"example.com"))
     code, message = await proxy.result()

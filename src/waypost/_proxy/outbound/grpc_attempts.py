@@ -82,7 +82,8 @@ class GrpcAttempt(Attempt):
         can_have_trailers = not (grpc.is_web(response) or b"content-length" in response.by_name)
         if can_have_trailers and grpc.is_grpc(response) and not self.has_whole_response:
             why = deadline_error() if self.has_expired else stream_error(error)
-            self.forwarder.caller.send(Part(is_last=True, trailers=why.grpc_status))
+            trailers = self.forwarder.shown(why).grpc_status
+            self.forwarder.caller.send(Part(is_last=True, trailers=trailers))
         super().break_off(error)
 
 

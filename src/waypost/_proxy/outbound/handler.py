@@ -46,6 +46,9 @@ class HttpHandler:
             forwarder.refuse(error)
             return
 
+        if port.allowed_hosts and self._hosts.is_from_visitor(request):
+            forwarder.mask = port.visitor_errors.mask
+
         if (route := port.known_route()) is None:
             forwarder.run_task(self._look_up(forwarder, names_proxy))
         else:

@@ -144,7 +144,7 @@ async def _poll(port: LocalPort, route: Route, forwarder: Forwarder) -> _Health:
             return _Message(SERVING)
         except ProxyError as error:
             port.warn(error)
-            health = _FinalStatus(error.grpc_status)
+            health = _FinalStatus(forwarder.shown(error).grpc_status)
         except OSError:
             continue
         if health.allows_calls:

@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 from waypost._net.host_port import parse_host_port
 from waypost._net.http.stream import Request
-from waypost._net.ip import read_address
+from waypost._net.ip import is_loopback, read_address
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError, bad_request
 
@@ -25,6 +25,16 @@ _SIGNED_URL: Final = re.compile(rb"(?i)[?&]x-(?:amz|goog)-signature=")
 _NAME_CHARS_MAX: Final = 253
 """The length of the longest DNS name, at which an error cuts a name."""
 _NO_PORT: Final = 0
+_GATEWAY_HEADERS: Final = frozenset(
+    (
+        b"forwarded",
+        b"via",
+        b"x-forwarded-for",
+        b"x-forwarded-host",
+        b"x-forwarded-proto",
+        b"x-real-ip",
+    )
+)
 
 
 class Hosts:
@@ -81,6 +91,22 @@ class Hosts:
         if not self._is_local(name):
             self._require_allowed("Host", name)
         return "site"
+
+    def is_from_visitor(self, request: Request) -> bool:
+        """Return False only if an admitted request looks like that of a program on this machine.
+
+        ``Host`` alone cannot decide that, because a visitor can send "localhost" through a gateway.
+        """
+        headers = request.by_name
+        local_host, _ = self._local
+        if not is_loopback(local_host) or not _GATEWAY_HEADERS.isdisjoint(headers):
+            return True
+        if headers.get(b"sec-fetch-site") == b"cross-site":
+            return True
+
+        _, _, origin_host = headers.get(b"origin", b"").rpartition(b"://")
+        names = (_name_and_port(host)[0] for host in (request.authority, origin_host) if host)
+        return not all(self._is_local(name) or name in self._service_names for name in names)
 
     def _is_local(self, name: str) -> bool:
         if (address := read_address(name)) is None:

@@ -32,6 +32,7 @@ from waypost._proxy.outbound.http2_pool import Http2Pool
 from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.resetter import Resetter
 from waypost._proxy.outbound.upstreams import Upstream
+from waypost._proxy.outbound.visitor_errors import VisitorErrors
 from waypost._proxy.tunnel import CallTunnel
 from waypost.errors import WaypostError
 
@@ -59,6 +60,7 @@ class LocalPort:
         # that refuses logins, because its connections end at once and it looks idle.
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
+        self.visitor_errors = VisitorErrors(upstream.host)
 
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
         self.grpc_port = GrpcPort(upstream.port)
