@@ -175,6 +175,11 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations: {summary: "Clients are not secured, or a token was sent in plaintext.", runbook: "docs/reference/runbook.md#waypostinsecureaccess"}
+      - alert: WaypostDnsRefused
+        expr: max by (job) (waypost_problems{kind="DnsRefused"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "A node keeps refusing DNS queries for a registered service.", runbook: "docs/reference/runbook.md#waypostdnsrefused"}
       - alert: WaypostMtlsUnconfirmed
         expr: max by (job) (waypost_problems{kind="MtlsUnconfirmed"}) > 0
         labels: {severity: critical}

@@ -367,17 +367,21 @@ def switch(
 
 
 @cluster.command("upgrade")
+@anyway_option
 @server_option
 @json_option
-def upgrade(server: str) -> int | None:
+def upgrade(server: str, anyway: bool) -> int | None:
     """Raise the cluster version after all nodes are upgraded.
 
     The new version enables the features and rules that older nodes do not support. After this
     command, no node can be downgraded, so take a backup first.
+
+    If other machines query the nodes of a secured registry through DNS, run 'waypost allow dns'
+    first.
     """
 
     async def send_request() -> None:
-        await request_cluster(server, ClusterRequest("upgrade"))
+        await request_cluster(server, ClusterRequest("upgrade", anyway=anyway))
         node, _ = await read_status(server)
         # An older node knows no higher version, so it reports success without raising anything.
         if node.cluster_version < NEWEST:

@@ -45,6 +45,7 @@ KINDS: Final = (
     "BackupOverdue",
     "CredentialEnding",
     "InsecureAccess",
+    "DnsRefused",
     "MtlsUnconfirmed",
     "MtlsNotEnforced",
     "LoginFailing",

@@ -21,6 +21,7 @@ from typing import Any
 
 import httpx2
 import pytest
+from dnslib import DNSRecord
 
 import waypost
 from tests.support.applications import CURRENT, OLD, api_replica, placed, shop
@@ -33,6 +34,7 @@ from tests.support.processes import NodeProcess, Process
 from tests.support.standings import confirm, record_on
 from tests.support.waiting import poll_until
 from waypost._client.admin import write_application
+from waypost._net.host_port import split_host_port
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
@@ -587,6 +589,16 @@ def leave_rotation_unfinished(lab: Lab) -> Iterator[NodeProcess]:
     lab.run(node, "cluster", "rotate", *lab.socket_of(node))
     yield node
     lab.run(node, "cluster", "rotate", "--finish", *lab.socket_of(node))
+
+
+@causes("DnsRefused", "warning")
+def query_service_without_a_grant(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.secured()
+    lab.run(node, "allow", "dns", "--resolve", "web")
+    lab.register(node, "pay")
+    DNSRecord.question("pay.service.waypost").send(*split_host_port(node.ready["dns"]), timeout=10)
+    yield node
+    lab.run(node, "allow", "dns", "--add", "--resolve", "/pay")
 
 
 def start_enforced_program(lab: Lab, node: NodeProcess) -> tuple[Path, subprocess.Popen[bytes]]:

@@ -91,7 +91,12 @@ class DnsProxy:
         for sock in (listener, *listen_on_loopback(*address)):
             self._servers.append(await loop.create_server(self._connected, sock=sock))
             udp = Datagrams(
-                sock.family, sock.getsockname(), _parse, self._forward, self._counts, rate
+                sock.family,
+                sock.getsockname(),
+                lambda data, _: _parse(data),
+                self._forward,
+                self._counts,
+                rate,
             )
             self._datagrams.append(udp)
             loop.add_reader(udp, _read_all, udp)

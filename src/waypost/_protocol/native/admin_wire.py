@@ -30,6 +30,8 @@ class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The engine to switch to."""
     settings: dict[str, str] = {}
     """The settings for the new engine."""
+    anyway: bool = False
+    """Whether to ``upgrade`` even if that cuts off clients."""
 
 
 UNREACHABLE: Final = -2

@@ -1,6 +1,7 @@
 """Track the builds of a cluster's nodes, and raise the cluster version when they all support it."""
 
 from collections.abc import Awaitable, Callable
+from typing import Protocol
 
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.commands import Command, Outcome, RaiseVersion, encode_part
@@ -42,12 +43,18 @@ class InitialVersion:
         self._is_due = True
 
 
+class _ClientCheck(Protocol):
+    async def __call__(self, command: Command, *, anyway: bool) -> None: ...
+
+
 class ClusterVersion:
     """One node's part in raising and reporting the cluster version."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._own = own_build()
+        self.require_harmless: _ClientCheck | None = None
+        """Refuses a command that would cut off clients. The access feature provides it."""
 
     def builds(self) -> dict[str, Build]:
         """Return the build of this node and of every node that it is in contact with, by name."""
@@ -55,11 +62,14 @@ class ClusterVersion:
         builds = {**node.peers.builds(), node.name: self._own}
         return dict(sorted(builds.items()))
 
-    async def upgrade(self, write: Callable[[list[Command]], Awaitable[Outcomes]]) -> None:
+    async def upgrade(
+        self, write: Callable[[list[Command]], Awaitable[Outcomes]], *, anyway: bool
+    ) -> None:
         """Raise the cluster version to the highest version that this node supports.
 
         Raises:
-            Rejected: A member is unreachable, or a node does not support that version.
+            Rejected: A member is unreachable, or a node does not support that version. Unless
+                ``anyway`` is set, also if the version's rules would cut off a client.
         """
         if self._node.catalog.version == NEWEST:
             return
@@ -75,7 +85,10 @@ class ClusterVersion:
                 "Waypost on these nodes, then try again."
             )
 
-        done = await write([RaiseVersion(NEWEST)])
+        command = RaiseVersion(NEWEST)
+        if self.require_harmless is not None:
+            await self.require_harmless(command, anyway=anyway)
+        done = await write([command])
         unwrap(done.outcomes[0])
 
     def problems(self) -> list[NodeProblem]:

@@ -105,10 +105,14 @@ def default_namespace(
 
 
 class DnsScope(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
-    """The namespace of some DNS clients, and an identity with the grants that apply to them."""
+    """The namespace of some DNS clients, and the grants that apply to them. It is a cache key."""
 
     namespace: str
-    identity: Identity
+    grants: Grants
+
+    @property
+    def identity(self) -> Identity:
+        return Identity(DNS, self.grants, generation=0)
 
 
 def scope_of_node(identities: IdentityTable) -> DnsScope | None:
@@ -158,7 +162,7 @@ def _scope(
         patterns.append(f"{client_namespace}/*")
 
     grants = Grants(resolve=tuple(patterns), namespace=client_namespace)
-    return DnsScope(client_namespace, Identity(DNS, grants, generation=0))
+    return DnsScope(client_namespace, grants)
 
 
 def _moved_patterns(grants: Grants, target_namespace: str) -> list[str]:

@@ -73,15 +73,15 @@ class Datagrams(Generic[_Pending]):
         self,
         family: int,
         address: Address,
-        reply: Callable[[bytes], bytes | _Pending | None],
+        reply: Callable[[bytes, Address], bytes | _Pending | None],
         finish: Finish[_Pending],
         counts: DnsMetrics,
         rate: ReplyRate,
     ) -> None:
         """Bind the socket. Raise ``OSError`` if the address is in use.
 
-        ``reply`` takes a query. It returns the encoded reply, None to ignore the query, or pending
-        work that is then passed to ``finish``.
+        ``reply`` takes a query and its sender. It returns the encoded reply, None to ignore the
+        query, or pending work that is then passed to ``finish``.
         """
         self._reply = reply
         self._finish = finish
@@ -147,7 +147,7 @@ class Datagrams(Generic[_Pending]):
                 continue
 
             try:
-                reply = reply_to(data)
+                reply = reply_to(data, sender)
                 if isinstance(reply, bytes):
                     replies.append((source, sender, reply))
                 elif reply is not None:

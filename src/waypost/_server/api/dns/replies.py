@@ -152,6 +152,15 @@ class Replies:
         cached.digest = cached.digest or digest_of(cached.answer)
         return cached.answer, cached.digest
 
+    def refuse_any(self, data: bytes) -> bytes | None:
+        """Return a reply that depends only on the query, or None to ignore the message."""
+        question = read_query(data)
+        if question is None:
+            return None
+        if isinstance(question, Bad):
+            return write_bad(data, question)
+        return self.refuse(data, question)
+
     def refuse(self, data: bytes, question: Question, code: int = REFUSED) -> bytes:
         """Return an error reply without records."""
         return self._encode_uncached(data, question, ZoneAnswer(code, is_ours=False))

@@ -11,6 +11,7 @@ import socket
 import time
 from typing import Final
 
+from waypost._net.ip import is_loopback
 from waypost._os.log_limit import LogLimit
 from waypost._os.rng import random
 from waypost._protocol.access.credentials import DNS, AuthMode
@@ -24,10 +25,15 @@ from waypost._server.api.dns.forwarder import (
 from waypost._server.api.dns.large_queries import LargeQueries
 from waypost._server.api.dns.lookup_log import LookupLog
 from waypost._server.api.dns.message import (
+    NOERROR,
+    NXDOMAIN,
+    RCODE,
+    REFUSED,
     Question,
 )
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.names import read_host
+from waypost._server.api.dns.refused_queries import RefusedQueries
 from waypost._server.api.dns.replies import (
     Alias,
     LargeQuery,
@@ -38,6 +44,7 @@ from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.upstream import Upstream
 from waypost._server.api.dns.zone import Zone
+from waypost._server.registry.auth.dns_needs import is_dns_local_only
 from waypost._server.registry.namespaces import DnsScope, scope_of_node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.tasks import cancel_all
@@ -77,6 +84,7 @@ class DnsServer:
         self._refusals = LogLimit(_REFUSALS_PER_MINUTE, 60)
         other_sites = registry.unfiltered.site_names[1:]  # The first is this site.
         self._zone = Zone(self._catalog_view, settings, random, other_sites, self._log_refusal)
+        self._refused = RefusedQueries(registry.node, self._zone, self._catalog_view)
         forwarder = Forwarder(settings.forward) if settings.forward else None
 
         self._replies = Replies(
@@ -142,6 +150,7 @@ class DnsServer:
         for datagrams in self._datagrams:
             asyncio.get_running_loop().add_reader(datagrams, datagrams.on_readable)
         self._registry.metrics.add(self._counts.metrics)
+        self._registry.node.problems.add(self._refused.problems, is_private=True)
         self._registry.node.on_tick.append(self._replies.cache.expire)
         return address
 
@@ -180,8 +189,32 @@ class DnsServer:
             Datagrams(family, address, self._reply, self._finish, self._counts, self._reply_rate)
         )
 
-    def _reply(self, data: bytes, over_tcp: bool = False) -> QueryResult | LargeQuery:
-        return self._replies.reply(data, over_tcp, self._scope)
+    def _reply(
+        self, data: bytes, sender: Address, over_tcp: bool = False
+    ) -> QueryResult | LargeQuery:
+        """Return the result for a query on this node's own ports."""
+        node = self._registry.node
+        host = sender[0]
+        is_remote = host != "127.0.0.1" and not is_loopback(host)  # The comparison is faster.
+        reply: QueryResult | LargeQuery
+        if is_remote and is_dns_local_only(node.catalog):
+            reply = self._replies.refuse_any(data)
+        else:
+            reply = self._replies.reply(data, over_tcp, self._scope)
+        if reply is None:
+            return None
+
+        if isinstance(reply, bytes):
+            code = reply[3] & RCODE  # The fourth byte is the lower half of the flags.
+        elif isinstance(reply, Question) and not self._replies.recursion:
+            return reply  # No upstream server can answer it.
+        else:
+            code = NOERROR
+        if code == REFUSED:
+            self._refused.note(data, host, is_remote=is_remote)
+        elif is_remote and code in (NOERROR, NXDOMAIN):
+            self._registry.connection_tracker.clients.dns.latest_remote = host, node.clock()
+        return reply
 
     def _close_datagrams(self) -> None:
         for datagrams in self._datagrams:
@@ -234,7 +267,7 @@ class DnsServer:
 
     def _answer_connection(self, connection: DnsConnection, data: bytes) -> None:
         """Answer a query that has arrived over TCP."""
-        reply = self._reply(data, over_tcp=True)
+        reply = self._reply(data, connection.peer, over_tcp=True)
         if not isinstance(reply, LargeQuery):
             self._finish(data, reply, connection.peer, connection.send, over_tcp=True)
             return

@@ -151,6 +151,13 @@ class Zone:
             return self._servfail_if_incomplete(answer)
         return answer
 
+    def services_of(self, question: Question, scope: DnsScope) -> list[str]:
+        """Return the full names of the services that a question can mean."""
+        meaning = self.names.meaning_of(question.labels)
+        if not isinstance(meaning, OfService):
+            return []
+        return [_with_full_name(candidate, scope).service for candidate in meaning.candidates]
+
     def _servfail_if_incomplete(self, answer: ZoneAnswer) -> ZoneAnswer:
         """Replace NXDOMAIN with SERVFAIL if this node may be missing the instances."""
         if not answer.is_negative:

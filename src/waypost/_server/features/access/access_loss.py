@@ -16,6 +16,7 @@ from waypost._protocol.native.commands import Command, Refused
 from waypost._server.catalog.apply import COMMANDS
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.auth.dns_needs import is_dns_local_only
 
 
 class GrantChange(NamedTuple):
@@ -39,6 +40,8 @@ class Loss(msgspec.Struct, frozen=True):
     """Whether the change replaces the cluster secret."""
     new_mode: str = ""
     """The security mode after the change, or "" if it stays the same."""
+    closes_dns: bool = False
+    """Whether the nodes stop answering the DNS queries of other machines."""
 
 
 def loss_of(before: Catalog, command: Command) -> Loss:
@@ -65,6 +68,7 @@ def loss_of(before: Catalog, command: Command) -> Loss:
         fingerprint=before.trust.previous if finishes_rotation else "",
         ends_secret=starts_rotation,
         new_mode="" if after.mode == before.mode else after.mode,
+        closes_dns=is_dns_local_only(after) and not is_dns_local_only(before),
     )
 
 

@@ -31,7 +31,7 @@ from waypost._server.features.access.loss_effects import LossEffects
 from waypost._server.registry.auth import needs
 from waypost._server.registry.auth.needs import Need
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
-from waypost._server.registry.auth.seen_clients import SeenClient, first_lines
+from waypost._server.registry.auth.seen_clients import RECENT_S, SeenClient, first_lines
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import cooperatively
@@ -71,6 +71,7 @@ class InUseCheck:
         self._restarted_ns = self._node.clock() if self._node.keys.were_stored else 0
         """The time at which this node restarted, or 0 if it has no secret from an earlier run."""
         self._channel = peers.channel("find clients in use", self._respond)
+        registry.cluster_version.require_harmless = self.require_harmless
 
     async def require_harmless(self, command: Command, *, anyway: bool) -> None:
         """Raise ``Rejected`` if a command would cut off clients, unless ``anyway`` allows that."""
@@ -150,7 +151,7 @@ class InUseCheck:
             return principal is None or principal is not author
 
         live_sessions = self._clients.sessions()
-        lines = list[str]()
+        lines = list(self._remote_dns_client()) if loss.closes_dns else []
         effects = LossEffects(self._registry, loss)
         clients = [*self._clients.select(is_not_author), *self._clients.of_dns()]
         async for client in cooperatively(clients):
@@ -161,6 +162,17 @@ class InUseCheck:
         departed = await self._departed(effects)
         connected = self._clients.connected_ids(loss.grants)
         return Findings(first_lines(lines), self._wait_s(self._restarted_ns), departed, connected)
+
+    def _remote_dns_client(self) -> Iterator[str]:
+        """Yield a line if this node has recently answered a DNS query from another machine."""
+        if self._clients.dns.latest_remote is None:
+            return
+        address, at_ns = self._clients.dns.latest_remote
+        if self._node.clock() - at_ns < RECENT_S * 1e9:
+            yield (
+                f"{address} queries the DNS port of {self._node.name}, and would be refused "
+                "unless you run 'waypost allow dns'"
+            )
 
     async def _departed(self, effects: LossEffects) -> dict[str, str]:
         """Describe the affected clients that have recently left this node, by client id."""

@@ -4,10 +4,23 @@ A DNS query has no credentials, so the grants of the identity ``dns`` apply to a
 """
 
 from waypost._protocol.access.credentials import DNS
-from waypost._protocol.access.identities import IMPLIED
+from waypost._protocol.access.identities import IMPLIED, Grants
+from waypost._protocol.versions import V2
+from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.needs import RESOLVE, Needs
 from waypost._server.registry.node import Node
 from waypost.model import ServiceName, namespace_of, qualified
+
+
+def is_dns_local_only(catalog: Catalog) -> bool:
+    """Return True if the nodes' DNS ports answer only loopback, until an admin allows ``dns``.
+
+    The implied grants of ``dns`` serve only the nodes' own machines and the agents.
+    """
+    if not catalog.identities.is_enforced or catalog.version < V2:
+        return False
+    dns = catalog.identities.by_name.get(DNS)
+    return dns is None or dns.grants == Grants()  # A revocation stores empty grants.
 
 
 class DnsNeeds:
@@ -21,6 +34,8 @@ class DnsNeeds:
         self.lookups: dict[tuple[ServiceName, ...], str] = {}
         """The services of the latest DNS queries, each with the namespace of its client."""
         self.needs = Needs()
+        self.latest_remote: tuple[str, int] | None = None
+        """The address of the latest client on another machine that was served, and the time."""
 
     def collect(self) -> None:
         """Move the queries from ``lookups`` into ``needs``."""

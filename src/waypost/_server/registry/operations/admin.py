@@ -58,7 +58,7 @@ class AdminOperations:
             return await peers.handle(request)
 
         await node.barrier()
-        await self._cluster_version.upgrade(self._write)
+        await self._cluster_version.upgrade(self._write, anyway=request.anyway)
         if peers.are_possible:
             return await peers.handle(ClusterRequest("status"))
         return _state_without_members(node)

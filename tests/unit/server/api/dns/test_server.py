@@ -479,7 +479,7 @@ async def test_registry_resolves_its_own_service_and_node() -> None:
 
 
 def test_failing_query_does_not_drop_its_batch() -> None:
-    def reply(data: bytes) -> bytes:
+    def reply(data: bytes, _: object) -> bytes:
         if data == b"bad":
             raise ValueError("no reply")
         return data.ljust(12, b"\0")
