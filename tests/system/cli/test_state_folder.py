@@ -5,7 +5,7 @@ import os
 import socket
 import sys
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Generator
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +31,7 @@ class Plain:
         self.process: Process
 
     @contextlib.contextmanager
-    def running(self, *options: str, **env: str) -> Iterator[dict[str, Any]]:
+    def running(self, *options: str, **env: str) -> Generator[dict[str, Any]]:
         """Yield the ready event, and then kill the node."""
         with self.cli.start(*self.command, *options, env=env) as self.process:
             yield self.process.read_json()

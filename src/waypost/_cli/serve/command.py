@@ -19,7 +19,7 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Generator
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -330,7 +330,7 @@ def serve(
 
 
 @contextlib.contextmanager
-def _naming_in_memory(default_dir: str) -> Iterator[None]:
+def _naming_in_memory(default_dir: str) -> Generator[None]:
     """Add ``--in-memory`` to an error about data that the user did not ask to store."""
     try:
         yield
