@@ -108,6 +108,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/security/test_mutual_tls.py": (
         "test_python_caller_presents_its_certificate",
         "test_plaintext_is_refused",
+        "test_new_service_of_an_unapplied_file_is_never_open",
         "test_identity_without_the_grant_learns_the_command",
         "test_only_an_explicit_grant_in_the_right_namespace_permits",
         "test_only_a_valid_certificate_of_the_services_ca_passes",

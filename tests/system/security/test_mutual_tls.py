@@ -19,7 +19,16 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 import waypost
-from tests.support.mutual_tls import DAY, PROGRAM, Mesh, Served, exchange, forged, presenting
+from tests.support.mutual_tls import (
+    DAY,
+    PROGRAM,
+    Mesh,
+    Served,
+    exchange,
+    forged,
+    is_open,
+    presenting,
+)
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._client.consumer.certificate import Certificate
@@ -310,6 +319,22 @@ def test_ended_identity_loses_its_connections(
             sock.suppress_ragged_eofs = False  # type: ignore[attr-defined]
             sock.recv(1)
     poll_until(lambda: b" 403 " in call_with(stolen, orders), "the old certificate is refused")
+
+
+def test_new_service_of_an_unapplied_file_is_never_open(mesh: Mesh, tmp_path: Path) -> None:
+    port = free_port()
+    file = tmp_path / "services.toml"
+    command = json.dumps(" ".join((*PROGRAM, "http", "$PORT")))
+    file.write_text(
+        f'[services.ledger]\nmtls = "enforced"\nrun = {{ command = {command}, mtls_port = {port} }}'
+    )
+    mesh.allow("ledger")
+
+    process = mesh.start("ledger", "run", "--file", str(file), "ledger")
+    process.expect(lambda: is_open(port), "the proxy listens")
+
+    assert b" 403 " in exchange(port)
+    assert mesh.state("ledger")["setting"] == "enforced"
 
 
 def test_rotation_with_an_overlap_keeps_the_certificate(mesh: Mesh, orders: Served) -> None:

@@ -19,7 +19,9 @@ from typing import Final, NamedTuple, Self
 _ACL_ENTRY: Final = struct.Struct("<HHI")
 """The tag, the permissions and the id of an entry in Linux's access control lists."""
 _ACL_HEADER_BYTES: Final = 4
-_NAMED_USER, _OWNING_GROUP, _NAMED_GROUP = 0x02, 0x04, 0x08
+_NAMED_USER: Final = 0x02
+_OWNING_GROUP: Final = 0x04
+_NAMED_GROUP: Final = 0x08
 
 
 class Reader(NamedTuple):
