@@ -79,9 +79,8 @@ def test_release_is_on_the_disk_before_it_is_accepted(fleet: Fleet) -> None:
     fleet.install("r1", service("api"))
 
     accepted = fleet.m1.operations.index("write shop-api.target")
-    assert fleet.m1.operations[accepted - 3 : accepted] == [
+    assert fleet.m1.operations[accepted - 2 : accepted] == [
         "sync --file-system /srv/r1",
-        "write api@r1.json",
         "sync /m1/etc/systemd/system/multi-user.target.wants",
     ]
 
