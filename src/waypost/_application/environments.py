@@ -22,7 +22,7 @@ from waypost.model._names import dotted_name
 
 _SERVICE_GRANTS: Final = "register", "resolve", "calls", "operate"
 _GLOBAL_GRANTS: Final = "viewer", "agent", "nomad"
-"""The grants of a program that no namespace limits."""
+"""The grants with which a program of production reaches beyond any namespace."""
 
 
 def in_environment(production: Configuration, environment: str) -> Configuration:

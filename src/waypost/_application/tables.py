@@ -455,7 +455,10 @@ class _GrantsTable(_Table, frozen=True, kw_only=True):
     keys_read: Annotated[_Names, _about("The keys or prefixes that it may read.")] = ()
     agent: Annotated[_Names, _about("The machines for which it may run an agent.")] = ()
     nomad: Annotated[_Names, _about("The machines on which it may remove Nomad's services.")] = ()
-    viewer: Annotated[bool, _about("Whether it may read everything but keys and backups.")] = False
+    viewer: Annotated[
+        bool,
+        _about("Whether it may read all but keys and backups, in its namespace if it has one."),
+    ] = False
 
 
 class IdentityTable(_GrantsTable, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from waypost._protocol.native.commands import (
     AddCredential,
     Command,
     Deregister,
+    DropKey,
     LogBatch,
     OperatorValues,
     Override,
@@ -241,3 +242,27 @@ def test_many_subjects_do_not_displace_the_lines_of_another_tenant(tmp_path: Pat
         copy_fairly([tmp_path / "old"], target, 2_000)
 
     assert (tmp_path / "new").read_text().count("web") == 40
+
+
+@pytest.mark.parametrize(
+    ("command", "refused"),
+    [
+        (PutKey("/a", b"2"), None),
+        (PutKey("/a", b"2", cas=0), "rejected"),
+        (PutKey("/a", b"2", release="/other"), "rejected"),
+        (DropKey("/a"), None),
+        (DropKey("/a", cas=99), "rejected"),
+        (Transact([PutKey("/b", b"2"), DropKey("/a")]), None),
+        (Transact([PutKey("/b", b"2"), PutKey("/a", b"2", cas=0)]), "rejected"),
+    ],
+)
+def test_write_whose_condition_fails_is_refused(
+    tmp_path: Path, command: Command, refused: str | None
+) -> None:
+    trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
+    batch = LogBatch(1, [[BY, PutKey("/a", b"1")], [BY, command]], wall_ms=WALL_MS)
+
+    trail.applied(9, apply_entry(Feed().catalog, 9, batch))
+    trail.close()
+
+    assert [line["did"][0].get("refused") for line in audit_lines(tmp_path)] == [None, refused]

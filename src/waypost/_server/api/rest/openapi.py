@@ -54,7 +54,8 @@ class Access(Enum):
     OPERATE = "`operate` for the service."
     PER_ITEM = "Any token. Each item needs the same permission as a separate request."
     KEYS = "`keys` for the key."
-    VIEWER = "`viewer`."
+    VIEWER = "`viewer`. With a namespace, the response has only that namespace."
+    VIEW_CLUSTER = "`viewer`, without a namespace."
     ADMIN = "`admin`."
 
 

@@ -83,7 +83,8 @@ _IN_NAMESPACE: Final = Parameter(
 )
 _OFFSET: Final = Parameter("offset", "The number of results to skip.", _WHOLE_NUMBER)
 _CHECK_DETAILS: Final = (
-    "Without `register` or `operate`, the fields that may contain passwords are empty."
+    "Without `register` or `operate`, the fields that may contain passwords are empty. "
+    "A viewer sees the target and the output, with `***` for the URL's password and query."
 )
 _TIME_FORMAT: Final = (
     "An ISO 8601 time (UTC by default), or a duration such as 2h for two hours ago."
@@ -219,7 +220,7 @@ _CONSOLE_OPERATIONS: Final = (
         "/api/v1/cluster",
         console.cluster,
         "Get the disks, backups and problems of every node, and the agents",
-        Access.VIEWER,
+        Access.VIEW_CLUSTER,
         ClusterReport,
         _LIMIT,
         _OFFSET,
@@ -228,7 +229,7 @@ _CONSOLE_OPERATIONS: Final = (
         "/api/v1/consensus",
         console.consensus,
         "Get recent elections and writes",
-        Access.VIEWER,
+        Access.VIEW_CLUSTER,
         ConsensusReport,
     ),
     _read(

@@ -558,3 +558,25 @@ async def test_grpc_probe_works_with_a_real_server() -> None:
     assert output[""].status == output["/" + "x" * 129].status == "passing"
     assert "NOT_SERVING" in output["/shop"].output
     assert "does not recognize the service name" in output["/other"].output
+
+
+@pytest.mark.parametrize(
+    ("url", "masked"),
+    [
+        ("http://10.0.0.1/up?key=s3cr%2Ft-value&a=1", "http://10.0.0.1/up?***"),
+        ("http://me:s3cr%2Ft-value@10.0.0.1/up", "http://me:***@10.0.0.1/up"),
+        ("http://s3cr%2Ft-value@10.0.0.1/up", "http://***@10.0.0.1/up"),
+    ],
+)
+def test_output_has_no_secret_of_the_url(url: str, masked: str) -> None:
+    reader = http_probe.HttpResponseReader(Check("c", kind="http", target=url))
+    body = f"No page {url}, and the key s3cr/t-value is wrong"
+    head = f"HTTP/1.1 302 Found\r\nlocation: {url}\r\ncontent-length: {len(body)}\r\n\r\n"
+
+    result = reader.feed((head + body).encode())
+
+    assert result is not None
+    assert result.output == (
+        f"HTTP GET {masked}: 302 Found Location: {masked} "
+        f"Output: No page {masked}, and the key *** is wrong"
+    )
