@@ -199,8 +199,8 @@ def test_deploy_fails_without_a_free_port(fleet: Fleet) -> None:
 def test_service_with_mutual_tls_gets_a_second_port(fleet: Fleet) -> None:
     fleet.install("r1", service("api", mtls_port=0) + 'services.api.mtls = "enforced"')
 
-    assert fleet.m1.values("*.service", "ExecStart")[-3:] == ["--mtls-port", "20001", "api"]
-    assert fleet.m1.values("*.service", "Environment")[-1] == "PORT=20000"
+    assert fleet.m1.values("shop-*.service", "ExecStart")[-3:] == ["--mtls-port", "20001", "api"]
+    assert fleet.m1.values("shop-*.service", "Environment")[-1] == "PORT=20000"
     assert fleet.registry.requests["check"] == [({"api": []}, [])]
 
 

@@ -143,7 +143,9 @@ def one_off_ports(root: Path, unit: str, replica_text: str) -> Generator[list[in
 
 def rules_text(claims: Collection[Claim]) -> str:
     """Return the commands that replace Waypost's table at once, or "" if no port is private."""
-    loopback, everywhere, owners = set[int](), set[int](), set[str]()
+    loopback = set[int]()
+    everywhere = set[int]()
+    owners = set[str]()
     for user_id, mark in claims:
         loopback.update(mark.loopback_ports)
         everywhere.update(mark.machine_ports)
