@@ -98,7 +98,8 @@ CONNECTION_STRINGS = {
     "registry.internal": f"A host name with the default port, {PORT_DEFAULT}.",
     "waypost://[2001:db8::1]:8300": "An IPv6 address, with the optional scheme.",
     "TOKEN@10.0.0.1:8300#FINGERPRINT": "A secured registry, as printed by `waypost allow`. The "
-    "client uses TLS, and sends the token only to nodes that match the fingerprint.",
+    "client uses TLS, and sends the token only to nodes that match the fingerprint. Without "
+    "`#FINGERPRINT`, it sends a token only to loopback.",
     "TOKEN@10.0.0.1:8300/staging#FINGERPRINT": "The same with a "
     "[default namespace](../how-to/gitops.md#use-namespaces), so that `orders` means "
     "`staging/orders`.",

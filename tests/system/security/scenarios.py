@@ -18,6 +18,9 @@ from pathlib import Path
 from tests.support.namespaces import Machines
 from tests.support.processes import FREE_API_PORTS, Process
 from tests.support.waiting import poll_until
+from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.native import wire
+from waypost._protocol.native.frames import encode_frame
 
 SERVICE = "confidential-orders"
 _ALL_PROTOCOLS = 3
@@ -109,7 +112,15 @@ def by_invites(m: TappedMachines) -> None:
     assert len(m.traffic) > 50_000
     assert not [text for text in (SERVICE, *hidden) if text.encode() in m.traffic]
     plaintext = m.cli.run("list", "services", server=connection_string.partition("#")[0])
-    assert "only over TLS" in plaintext.err
+    assert "#FINGERPRINT" in plaintext.err
+    assert token_in(connection_string).encode() not in m.traffic
+
+    # Another client may be less careful.
+    hello = wire.Hello(wire.PROTOCOL_VERSION, "test", "careless", token_in(connection_string))
+    address = parse_connection_string(connection_string).addresses[0]
+    with socket.create_connection((address.host, address.port), timeout=30) as careless:
+        careless.sendall(encode_frame(wire.HELLO, 1, wire.encode(hello)))
+        assert b"only over TLS" in careless.recv(4096)
     poll_until(
         lambda: token_in(connection_string).encode() in m.traffic,
         "the tap has recorded the plaintext token",

@@ -2,16 +2,17 @@
 
 import asyncio
 from collections.abc import Sequence
+from unittest import mock
 
 import pytest
 
 from waypost._client.link import node_tls
 from waypost._client.link.connection import ClientOrigin, open_connection
-from waypost._compat.agent.tunnels import NotSent, Tunnels
+from waypost._compat.agent.tunnels import NotSent, Request, Tunnels, _Tunnel
 from waypost._net.host_names import server_names
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.access.identities import sha256_of, token_of
 from waypost._protocol.native.agent_wire import AgentTunnel
 from waypost.errors import Unavailable
 
@@ -75,3 +76,22 @@ async def test_agent_opens_no_plaintext_tunnel_for_its_tokens(
     with pytest.raises(NotSent) as raised:
         await Tunnels(NODE, "", lambda: hello)._open()
     assert (dialed, "#FINGERPRINT" in str(raised.value)) == (expected, not expected)
+
+
+async def test_agent_passes_no_token_into_a_plaintext_tunnel(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    resolve_to(monkeypatch, [REMOTE])
+    monkeypatch.setattr(node_tls, "connect_to_any", mock.AsyncMock())
+    exchange = mock.AsyncMock()
+    monkeypatch.setattr(_Tunnel, "exchange", exchange)
+    hello = AgentTunnel(name="m", address="", token="", api="consul", default_hash=sha256_of(""))
+    tunnels = Tunnels(NODE, "", lambda: hello)
+    token = token_of(bytes(32))
+
+    response = await tunnels.send(Request("GET", b"/v1/catalog/services"), token, "")
+    assert b"#FINGERPRINT" in response.body
+    with pytest.raises(NotSent, match="#FINGERPRINT"):
+        async with tunnels.xds_stream("", token):
+            pass
+    assert token not in str(exchange.call_args_list)

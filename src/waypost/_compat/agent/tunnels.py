@@ -26,7 +26,9 @@ from waypost._net.http.h1_codec import Http1Response, encode_request
 from waypost._net.http.h1_responses import ResponseReader
 from waypost._net.http.stream import Request as RequestHead
 from waypost._net.http.stream import index_of, without
+from waypost._net.ip import is_loopback
 from waypost._protocol.access.addresses import Address
+from waypost._protocol.access.credentials import TOKEN_PREFIX
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
@@ -39,6 +41,7 @@ from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, describe, tenant_of
 from waypost._server.transport.relay import QuietStreamProtocol, Stream
 from waypost.errors import (
+    Denied,
     Overloaded,
     TimedOut,
     TokenExpired,
@@ -69,6 +72,10 @@ USE_DEFAULT_TOKEN: Final = ""
 """The value of ``Request.token`` that makes the agent send its default token."""
 NO_TOKEN: Final = "anonymous"
 """A token that stands for no token, and not for the default token. The value is Consul's."""
+_NO_FINGERPRINT: Final = (
+    "The agent has no TLS to its node, so it does not pass on this token. Restart the agent with "
+    "a connection string from 'waypost allow', including its '#FINGERPRINT'."
+)
 _Api = Literal["consul", "xds"]
 _OWN_HEADERS: Final = (b"content-length", b"date")
 """The headers of a response that the agent's HTTP server writes itself."""
@@ -138,6 +145,10 @@ class Tunnels:
             async with self._opening.hold(account):
                 tunnel = self._take_idle() or await self._open()
 
+        if tunnel.would_expose(token):
+            tunnel.abort()
+            return error_response(Denied(_NO_FINGERPRINT))
+
         is_write = request.method != "GET"
         self._busy[tunnel] = is_write
         tunnel.account = account
@@ -165,12 +176,14 @@ class Tunnels:
         return response
 
     @contextlib.asynccontextmanager
-    async def xds_stream(self, account: str) -> AsyncGenerator[Stream]:
-        """Open a connection for one gRPC stream, or raise ``NotSent``."""
+    async def xds_stream(self, account: str, token: str) -> AsyncGenerator[Stream]:
+        """Open a connection for one gRPC stream with a client's token, or raise ``NotSent``."""
         async with self._opening.hold(account):
             tunnel = await self._open("xds")
         self._busy[tunnel] = False  # It carries no write.
         try:
+            if tunnel.would_expose(token):
+                raise NotSent(_NO_FINGERPRINT)
             yield tunnel.as_stream()
         finally:
             del self._busy[tunnel]
@@ -218,6 +231,9 @@ class Tunnels:
                 tunnel.hello = msgspec.structs.replace(self._hello(), api=api)
                 has_default_token = tunnel.hello.default_hash != sha256_of("")
                 has_token = bool(tunnel.hello.token) or has_default_token
+                tunnel.is_private = (
+                    bool(self._fingerprint) or has_token or all(map(is_loopback, addresses))
+                )
                 await connect_to_node(
                     tunnel, addresses, self._address.port, self._fingerprint, has_token=has_token
                 )
@@ -231,6 +247,8 @@ class _Tunnel(asyncio.Protocol):
     """One connection, which exchanges one native frame and then HTTP messages."""
 
     def __init__(self, received: SharedLimit) -> None:
+        self.is_private = False
+        """Whether the connection has TLS, or stays on this machine."""
         self.account = ""
         self._received = received
         """The bytes of the responses in transit on all tunnels, by account."""
@@ -250,6 +268,13 @@ class _Tunnel(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
+
+    def would_expose(self, token: str) -> bool:
+        """Return True if a client's Waypost token would reach another machine in plaintext.
+
+        Other tokens pass, because an open registry must serve the clients that still send Consul's.
+        """
+        return not self.is_private and token.startswith(TOKEN_PREFIX)
 
     async def send(self, request: Request, token: str) -> BufferedResponse:
         """Send an HTTP request with a token, and return the response."""

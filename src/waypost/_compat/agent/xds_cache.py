@@ -203,7 +203,7 @@ class XdsCache:
     ) -> _Contents | Status:
         """Return an entry's current contents, or the status with which the node has refused."""
         session = self._session
-        async with tunnels.xds_stream(BACKGROUND) as stream:
+        async with tunnels.xds_stream(BACKGROUND, client_token) as stream:
             tunnel = Tunnel(stream)
             method = f"{SERVICE}/DeltaAggregatedResources"
             refusal = await tunnel.open(Opening(method, token_for_node(session, client_token)))

@@ -134,7 +134,8 @@ class StreamRelay:
         self._opened_with_token = token_for_node(session, self._request.token)
         self._opened_in_namespace = session.namespace.name
 
-        async with session.connections.tunnels.xds_stream(ACCOUNT.get()) as stream:
+        tunnels = session.connections.tunnels
+        async with tunnels.xds_stream(ACCOUNT.get(), self._request.token) as stream:
             tunnel = Tunnel(stream)
             refusal = await self._open(tunnel)
             if refusal is None:

@@ -321,7 +321,7 @@ async def test_node_closes_a_tunnel_without_a_valid_opening(
     server: LocalServer, agent: RunningAgent, kind: int, body: bytes
 ) -> None:
     assert agent.agent.session.connections.tunnels is not None
-    async with agent.agent.session.connections.tunnels.xds_stream("") as stream:
+    async with agent.agent.session.connections.tunnels.xds_stream("", "") as stream:
         await tunnel.Tunnel(stream).write(kind, body)
 
         assert await stream[0].read() == b""
