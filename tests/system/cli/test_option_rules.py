@@ -68,6 +68,7 @@ cluster recover: --accept-data-loss
 cluster rotate: --to --without --with --finish --anyway
 cluster secret: --output
 cluster switch: --engine --etcd --etcd-prefix --anyway
+cluster upgrade: --anyway
 snapshot restore: --name --revoke-all
 snapshot save: --stale
 sync: --from --to --both-ways --service --hold --dry-run --from-token-file --to-token-file --from-ca

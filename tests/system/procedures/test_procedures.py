@@ -22,6 +22,7 @@ OVERVIEWS = {
 """The sections that only describe something or refer to other sections."""
 ELSEWHERE = {
     "Changes that cut off clients": "tests/unit/server/features/access/test_in_use.py",
+    "Cluster versions": "tests/system/upgrades",
     "Configure a node": "tests/system/operations/test_deploy_files.py",
     "Damaged files": "tests/unit/server/cluster/test_damaged_files.py",
     "Find a failing service": "tests/system/console",
