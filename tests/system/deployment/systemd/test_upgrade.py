@@ -105,6 +105,12 @@ def test_upgrade_changes_no_version_and_repeats_no_job(commit: str, tmp_path: Pa
         assert starts(m1) == {"db": 1, "migrate": 3, "seed": 1}
         assert build_of_database(m1) == _OLD_PYTHON
 
+        # Its own port is closed to the other programs, although it has not restarted.
+        port = m1.run("grep -ho 'PORT=[0-9]*' /etc/systemd/system/shop-db@*").removeprefix("PORT=")
+        connect = f"bash -c ': </dev/tcp/127.0.0.1/{port}'"
+        m1.run(connect)
+        assert "refused" in m1.attempt(f"waypost exec api -- {connect}").err
+
         m1.cut_power()
         shutil.rmtree(m1.disk / "opt/old")
         m1.boot()
