@@ -97,7 +97,7 @@ class Client:
         """The name of the read, the request and the response."""
 
     async def send(self, method: str, path: str, body: Any = None) -> Any:
-        content = {"content": body} if isinstance(body, str) else {"json": body}
+        content: Any = {"content": body} if isinstance(body, str) else {"json": body}
         response = await self.server.client.request(method, path, headers=self.headers, **content)
         assert response.is_success, (path, response.text)
         return response

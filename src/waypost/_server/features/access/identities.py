@@ -40,10 +40,10 @@ from waypost._server.features.access.admin_requests import (
     require_operator,
     revokes_built_in,
 )
+from waypost._server.features.access.audit_excerpt import excerpt
 from waypost._server.features.access.in_use import InUseCheck
 from waypost._server.features.access.security_mode import SecurityMode
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
-from waypost._server.registry.audit.excerpt import excerpt
 from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
