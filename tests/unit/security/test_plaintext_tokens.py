@@ -45,6 +45,7 @@ def resolve_to(monkeypatch: pytest.MonkeyPatch, addresses: list[str]) -> None:
     [
         ("secret", [REMOTE], []),
         ("secret", [REMOTE, "127.0.1.1", "::1"], ["127.0.1.1", "::1"]),
+        ("ab" * 36, [REMOTE], []),  # An operator token
         ("", [REMOTE], [REMOTE]),
     ],
 )
