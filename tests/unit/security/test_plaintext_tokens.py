@@ -30,6 +30,7 @@ def dialed(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         raise ConnectionRefusedError
 
     monkeypatch.setattr(node_tls, "connect_to_any", connect)
+    monkeypatch.setattr(node_tls, "_is_own_address", lambda address: address != REMOTE)
     return dialed
 
 
@@ -46,6 +47,8 @@ def resolve_to(monkeypatch: pytest.MonkeyPatch, addresses: list[str]) -> None:
         ("secret", [REMOTE], []),
         ("secret", [REMOTE, "127.0.1.1", "::1"], ["127.0.1.1", "::1"]),
         ("ab" * 36, [REMOTE], []),  # An operator token
+        ("ab" * 36, ["192.0.2.2"], ["192.0.2.2"]),  # The same for this machine
+        ("secret", ["192.0.2.2"], []),
         ("", [REMOTE], [REMOTE]),
     ],
 )
