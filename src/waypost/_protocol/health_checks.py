@@ -312,7 +312,7 @@ def cut_output(output: str) -> str:
 _MASK: Final = "***"
 _USERINFO: Final = re.compile(r"(?<=//)(?:([^/?#@:]*:)|)([^/?#]*)(?=@)")
 """Matches ``user:password`` or a lone token before the host. It captures ``user:`` and the rest."""
-_SECRET_CHARS_MIN: Final = 8
+_SHORTEST_SECRET_CHARS: Final = 8
 """The length from which a value is masked wherever it occurs. A shorter one occurs by chance."""
 
 
@@ -337,6 +337,6 @@ def without_url_secrets(text: str, url: str) -> str:
         values.append(userinfo[2])
 
     for value in sorted({*values, *map(unquote_plus, values)}, key=len, reverse=True):
-        if len(value) >= _SECRET_CHARS_MIN:
+        if len(value) >= _SHORTEST_SECRET_CHARS:
             text = text.replace(value, _MASK)
     return text

@@ -12,6 +12,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from waypost._application.private_ports import LOADED_FILE
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
 from waypost._client.provider.check import Check
@@ -31,7 +32,6 @@ from waypost._proxy.inbound.program import LocalRoute, Probe, Program
 from waypost._proxy.inbound.server import InboundProxy
 from waypost._supervisor.mtls_addresses import ProxyPort, report_bypasses, route_to
 from waypost._supervisor.mtls_thread import ProxyThread
-from waypost._supervisor.private_ports import LOADED_FILE
 from waypost._supervisor.program_server import ProgramServer
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance

@@ -44,6 +44,7 @@ ELSEWHERE = {
     "See what runs where": "tests/system/cli/test_ps.py",
     "Watch workers and jobs": "tests/system/scenarios/test_programs.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
+    "Where a node stores its data": "tests/system/cli/test_state_folder.py",
 }
 MARKS = {
     "scripted": pytest.mark.needs("consul"),  # It fills a disk through the key-value store.

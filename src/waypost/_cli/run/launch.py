@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from waypost._application.private_ports import take_proxy_ports
 from waypost._application.upstreams import refuse_leaving_namespace
 from waypost._cli.options import is_given
 from waypost._cli.proxy import announcement
@@ -41,7 +42,6 @@ from waypost._proxy.outbound.upstreams import (
     open_in_pair,
     open_in_variable,
 )
-from waypost._supervisor.private_ports import take_proxy_ports
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 
 if TYPE_CHECKING:

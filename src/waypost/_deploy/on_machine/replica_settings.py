@@ -12,6 +12,7 @@ from pathlib import Path
 from waypost._application import program_checks
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.local_programs import LocalProgram
+from waypost._application.private_ports import PROXY_PORTS_VARIABLE
 from waypost._application.variables import env_file_text
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
@@ -23,7 +24,6 @@ from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.state import MachineState
 from waypost._deploy.units import Mark, UnitSpec
 from waypost._protocol.native.applications import instance_id_of
-from waypost._supervisor.private_ports import PROXY_PORTS_VARIABLE
 
 
 class ReplicaSettings:

@@ -22,6 +22,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from waypost._application.private_ports import PROXY_PORTS_VARIABLE
 from waypost._deploy import connection, systemd_host, units
 from waypost._deploy.connection import in_background, write_all
 from waypost._deploy.on_machine import neighbors
@@ -29,7 +30,6 @@ from waypost._deploy.operate.channel import CHUNK_BYTES, Channel, Enter
 from waypost._deploy.operate.inventory import DeployedProgram
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import systemctl
-from waypost._supervisor.private_ports import PROXY_PORTS_VARIABLE
 from waypost.errors import Rejected
 
 _ONE_OFF_VERSION: Final = "exec"

@@ -299,6 +299,7 @@ MAY_READ_UNFILTERED = {
     "consul/nomad.py": "the identity of a job, as which Nomad registers the job's service again",
     "consul/nomad_history.py": "the owners of Nomad's instances, which no response contains",
     "consul/service_reads.py": "the statistics of consumers",
+    "dns/refused_queries.py": "whether a refused name exists, which only operators learn",
     "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
     "eureka/listener.py": "the default view, which the dispatcher replaces for each principal",
     "http_server/authenticator.py": "the namespace of a token",

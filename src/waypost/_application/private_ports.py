@@ -1,4 +1,4 @@
-"""What ``waypost run`` knows of the rules of ``_deploy/on_machine/neighbors.py``."""
+"""How a deploy tells ``waypost run`` which ports are protected from other programs."""
 
 import os
 from collections.abc import Iterator
