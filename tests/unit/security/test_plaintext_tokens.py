@@ -1,4 +1,4 @@
-"""Without a fingerprint, a token goes only to loopback."""
+"""Without a fingerprint, a token stays on its machine."""
 
 import asyncio
 from collections.abc import Sequence
@@ -46,13 +46,11 @@ def resolve_to(monkeypatch: pytest.MonkeyPatch, addresses: list[str]) -> None:
     [
         ("secret", [REMOTE], []),
         ("secret", [REMOTE, "127.0.1.1", "::1"], ["127.0.1.1", "::1"]),
-        ("ab" * 36, [REMOTE], []),  # An operator token
-        ("ab" * 36, ["192.0.2.2"], ["192.0.2.2"]),  # The same for this machine
-        ("secret", ["192.0.2.2"], []),
+        ("secret", ["192.0.2.2"], ["192.0.2.2"]),  # This machine's own address
         ("", [REMOTE], [REMOTE]),
     ],
 )
-async def test_client_sends_a_plaintext_token_only_to_loopback(
+async def test_client_sends_a_plaintext_token_only_to_its_own_machine(
     monkeypatch: pytest.MonkeyPatch,
     dialed: list[str],
     token: str,
@@ -68,9 +66,9 @@ async def test_client_sends_a_plaintext_token_only_to_loopback(
 
 
 @pytest.mark.parametrize(
-    ("own", "default", "expected"), [("secret", "", []), ("", "secret", []), ("", "", [REMOTE])]
+    ("own", "default", "expected"), [("secret", "", []), ("", "of-consul", [REMOTE])]
 )
-async def test_agent_opens_no_plaintext_tunnel_for_its_tokens(
+async def test_agent_opens_no_plaintext_tunnel_for_its_own_token(
     monkeypatch: pytest.MonkeyPatch, dialed: list[str], own: str, default: str, expected: list[str]
 ) -> None:
     resolve_to(monkeypatch, [REMOTE])

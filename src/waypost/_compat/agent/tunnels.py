@@ -29,7 +29,6 @@ from waypost._net.http.stream import index_of, without
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.credentials import TOKEN_PREFIX
-from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._server.api.http_server.errors import ERROR_HEADER
@@ -229,8 +228,7 @@ class Tunnels:
             async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR):
                 addresses = await server_names().resolve(self._address.host)
                 tunnel.hello = msgspec.structs.replace(self._hello(), api=api)
-                has_default_token = tunnel.hello.default_hash != sha256_of("")
-                has_token = bool(tunnel.hello.token) or has_default_token
+                has_token = bool(tunnel.hello.token)
                 tunnel.is_private = (
                     bool(self._fingerprint) or has_token or all(map(is_loopback, addresses))
                 )
