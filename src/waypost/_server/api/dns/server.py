@@ -195,7 +195,7 @@ class DnsServer:
         """Return the result for a query on this node's own ports."""
         node = self._registry.node
         host = sender[0]
-        is_remote = host != "127.0.0.1" and not is_loopback(host)  # The comparison is faster.
+        is_remote = host not in ("127.0.0.1", self._host) and not is_loopback(host)
         reply: QueryResult | LargeQuery
         if is_remote and is_dns_local_only(node.catalog):
             reply = self._replies.refuse_any(data)
