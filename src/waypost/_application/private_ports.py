@@ -10,9 +10,17 @@ from waypost.errors import Invalid
 
 GUARD_NAME: Final = "waypost-neighbors"
 LOADED_FILE: Final = Path("/run", GUARD_NAME, "loaded")
-"""Exists while the rules are in force."""
+"""A copy of the nftables rules, which exists while they are in force."""
 PROXY_PORTS_VARIABLE: Final = "_WAYPOST_PROXY_PORTS"
 """The ports that the rules protect for a unit's proxy, separated by commas."""
+
+
+def is_private(port: int) -> bool:
+    """Return True if the rules in force reserve a port for this process's user."""
+    try:
+        return f" {port} . {os.getuid()}" in LOADED_FILE.read_text("ascii")
+    except OSError:
+        return False
 
 
 def take_proxy_ports() -> Iterator[int]:

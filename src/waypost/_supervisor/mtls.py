@@ -8,11 +8,12 @@ not heard of a stop would send requests that nobody receives.
 """
 
 import asyncio
+import os
 import socket
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from waypost._application.private_ports import LOADED_FILE
+from waypost._application.private_ports import is_private
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
 from waypost._client.provider.check import Check
@@ -168,7 +169,7 @@ class ProtectedServer(ProgramServer):
                     next_scan_s = loop.time() + scan_pause_s
                     scan_pause_s = min(2 * scan_pause_s, _SCAN_S_MAX)
 
-                is_open = self._is_deployed and not LOADED_FILE.exists()
+                is_open = self._is_deployed and not is_private(int(os.environ["PORT"]))
                 proxy.authorizer.is_open_to_neighbors = is_open
 
                 await self._follow_program(core, proxy)

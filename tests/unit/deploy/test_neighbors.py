@@ -38,10 +38,12 @@ def test_rules_exist_before_a_trial_starts_and_follow_the_versions(fleet: Fleet)
     assert _owners(fleet) == {20001: "shop-api"}
 
 
-def test_optional_mutual_tls_protects_the_port_too(fleet: Fleet) -> None:
+def test_port_is_private_only_once_the_file_enforces_mutual_tls(fleet: Fleet) -> None:
     fleet.install("r1", API.replace("enforced", "optional"))
+    assert not _owners(fleet)
 
-    assert _owners(fleet) == {20000: "shop-api"}
+    fleet.install("r2", API)
+    assert list(_owners(fleet).values()) == ["shop-api"]
 
 
 def test_proxy_belongs_to_the_user_that_runs_its_program(fleet: Fleet) -> None:

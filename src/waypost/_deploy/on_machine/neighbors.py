@@ -1,6 +1,6 @@
 """Keeps the programs of a machine away from each other's private ports, with one nftables table.
 
-A program's *private ports* are those of its proxy, and its own port if it has mutual TLS. Its
+A program's *private ports* are those of its proxy, and its own port if it is enforced. Its
 *neighbors* are the users of the machine's other deployed programs. The units' marks name the ports,
 so the rules exist before a program starts. A proxy could not refuse neighbors by itself, because
 Linux forgets the user of a socket that has sent its data and closed.
@@ -34,7 +34,7 @@ _RULES_FILE: Final = f"etc/{GUARD_NAME}.nft"
 _TABLE: Final = "inet waypost"
 _USER: Final = re.compile(r"^User=(.+)$", re.MULTILINE)
 _HEADER: Final = "# Written by Waypost, which replaces and deletes this file."
-_LOAD: Final = f"nft -f /{_RULES_FILE} && touch {LOADED_FILE} || rm -f {LOADED_FILE}"
+_LOAD: Final = f"nft -f /{_RULES_FILE} && cp /{_RULES_FILE} {LOADED_FILE} || rm -f {LOADED_FILE}"
 _IS_LOADED: Final = f"nft list table {_TABLE} 2>/dev/null | grep -q reject"
 # Every program's unit starts after network-online.target. A failed load does not fail the guard,
 # which keeps trying, and holds up no program.

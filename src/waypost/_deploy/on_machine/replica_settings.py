@@ -105,10 +105,9 @@ class ReplicaSettings:
             port = program.options.get("port") or self._free_port(ports, own_ports)
             ports.append(port)
             variables["PORT"] = str(port)
-            if "mtls_port" in program.options:  # The program may then listen on all addresses.
-                machine_ports.append(port)
-            elif program.options.get("mtls"):
-                loopback_ports.append(port)
+            if program.mtls == "enforced":
+                # With mtls_port, the program may listen on all addresses.
+                (machine_ports if "mtls_port" in program.options else loopback_ports).append(port)
             machine = described.machine or self._machine
             options += "--id", instance_id_of(machine, described.version, number)
 

@@ -36,7 +36,7 @@ source = "blog"
 services.blog.run = { command = "sh start", port = 6000 }
 """
 _START_BLOG = f"""
-state=$(cat /run/waypost-neighbors/loaded && echo protected)
+state=$(test -e /run/waypost-neighbors/loaded && echo protected)
 echo "$state" >>"$CACHE_DIRECTORY/starts"
 exec {_SERVER} 0.0.0.0
 """

@@ -47,8 +47,8 @@ _NOT_ENFORCED: Final = (
     "file, or change the file and restart the instances."
 )
 _OPEN_TO_NEIGHBORS: Final = (
-    "Other programs on the same machine can bypass mutual TLS for {0}. Install nftables there, and "
-    "deploy again."
+    "Other programs on the same machine can bypass mutual TLS for {0}. Install nftables there, "
+    'check that its file has mtls = "enforced", and deploy again.'
 )
 
 _Behind = dict[tuple[InstanceId, bytes], int]
