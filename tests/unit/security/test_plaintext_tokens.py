@@ -1,4 +1,4 @@
-"""Without a fingerprint, a token stays on its machine."""
+"""Without a fingerprint, a token goes only to loopback."""
 
 import asyncio
 from collections.abc import Sequence
@@ -46,11 +46,13 @@ def resolve_to(monkeypatch: pytest.MonkeyPatch, addresses: list[str]) -> None:
     [
         ("secret", [REMOTE], []),
         ("secret", [REMOTE, "127.0.1.1", "::1"], ["127.0.1.1", "::1"]),
-        ("secret", ["192.0.2.2"], ["192.0.2.2"]),  # This machine's own address
+        ("ab" * 36, [REMOTE], []),  # An operator token
+        ("ab" * 36, ["192.0.2.2"], ["192.0.2.2"]),  # The same for this machine
+        ("secret", ["192.0.2.2"], []),
         ("", [REMOTE], [REMOTE]),
     ],
 )
-async def test_client_sends_a_plaintext_token_only_to_its_own_machine(
+async def test_client_sends_a_plaintext_token_only_to_loopback(
     monkeypatch: pytest.MonkeyPatch,
     dialed: list[str],
     token: str,

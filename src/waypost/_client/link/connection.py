@@ -25,7 +25,7 @@ import msgspec
 from waypost import __version__
 from waypost._client.link.liveness import Liveness
 from waypost._client.link.login import Login
-from waypost._client.link.node_tls import SlowHandshake, connect_to_node
+from waypost._client.link.node_tls import SlowHandshake, connect_to_node, is_own_operator
 from waypost._net.host_names import server_names
 from waypost._net.os_errors import failure_reason
 from waypost._os.forks import after_fork
@@ -529,7 +529,6 @@ async def open_connection(
     registry = None if origin.registry is None else origin.registry.present()
     fingerprint = "" if registry is None else registry.fingerprint
     jwt_file = None if registry is None else registry.jwt_file
-    has_token = registry is not None and bool(registry.token)
     if is_remembered and not fingerprint:  # The connection file has been replaced.
         raise Unavailable("a remembered address needs a fingerprint")
 
@@ -541,6 +540,9 @@ async def open_connection(
 
     try:
         addresses = await server_names().resolve(address.host)
+        has_token = bool(
+            registry and registry.token and not is_own_operator(registry.token, addresses)
+        )
         async with _response_timeout(timeout_s):
             await connect_to_node(
                 connection, addresses, address.port, fingerprint, tls_began.set, has_token=has_token

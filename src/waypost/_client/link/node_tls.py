@@ -2,7 +2,7 @@
 
 A client with a fingerprint only communicates with nodes of that registry. It never falls back to
 plaintext, regardless of the server's response. Without a fingerprint, a connection that will carry
-a token stays on this machine.
+a token is opened only to loopback.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from waypost._installation import RestartNeededError
 from waypost._net.host_names import address_family, connect_to_any
 from waypost._net.ip import is_loopback
 from waypost._net.tls import KEY_EXCHANGE, TlsTransport
+from waypost._protocol.access.credentials import OPERATOR_TOKEN
 from waypost.errors import Unavailable
 
 _NEEDS_FINGERPRINT: Final = (
@@ -45,7 +46,7 @@ async def connect_to_node(
     """Connect to a node's IP address, and verify its certificate if a fingerprint is given.
 
     ``on_handshake`` is called when the node has accepted the connection and TLS begins.
-    ``has_token`` is True if the connection will carry a token.
+    ``has_token`` is True if the connection will carry a token, and ``is_own_operator`` is not.
 
     Raises:
         OSError: The connection failed.
@@ -54,7 +55,7 @@ async def connect_to_node(
     if not fingerprint:
         if has_token:
             # Judge the resolved addresses, because any host name may lead to another machine.
-            addresses = list(filter(_is_own_address, addresses))
+            addresses = list(filter(is_loopback, addresses))
             if not addresses:
                 raise Unavailable(_NEEDS_FINGERPRINT)
         await connect_to_any(protocol, addresses, port)
@@ -96,14 +97,20 @@ async def connect_to_node(
         raise
 
 
-def _is_own_address(address: str) -> bool:
-    """Return True for loopback, or if the route to an IP address starts at that address."""
-    if is_loopback(address):
-        return True
+def is_own_operator(token: str, addresses: Sequence[str]) -> bool:
+    """Return True for an operator token that goes to a node at this machine's own address.
 
+    The Unix socket of an open node names that address, and no fingerprint. Loopback is no
+    substitute, because another node may have the port there.
+    """
+    return bool(OPERATOR_TOKEN.fullmatch(token)) and all(map(_is_own_address, addresses))
+
+
+def _is_own_address(address: str) -> bool:
+    """Return True if the route to an IP address starts at that address. No packet is sent."""
     try:
         with socket.socket(address_family(address), socket.SOCK_DGRAM) as probe:
-            probe.connect((address, 1))  # This sends no packet.
+            probe.connect((address, 1))
             return bool(probe.getsockname()[0] == probe.getpeername()[0])
     except OSError:
         return False

@@ -14,6 +14,8 @@ from waypost.errors import Invalid, Unauthenticated
 
 TOKEN_PREFIX: Final = "wpt_"
 INVITE_PREFIX: Final = "wpn_"
+OPERATOR_TOKEN: Final = re.compile(r"[0-9a-f]{72}")
+"""The form of a token that comes from a node's Unix socket or from the cluster secret."""
 WARN_OF_END_MS: Final = 7 * 86_400_000
 """How far in advance to warn that a token is about to expire.
 

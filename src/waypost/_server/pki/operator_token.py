@@ -8,13 +8,13 @@ derived from the secret, so the token never needs to be stored in the log or in 
 """
 
 import hmac
-import re
 from collections.abc import Iterable
 from typing import Final
 
+from waypost._protocol.access.credentials import OPERATOR_TOKEN
+
 NO_USER: Final = 0xFFFF_FFFF
 """The user id in a token that was created from the cluster secret rather than for an OS user."""
-_FORM: Final = re.compile(r"[0-9a-f]{72}")
 
 
 def operator_token(key: bytes, uid: int = NO_USER) -> str:
@@ -25,7 +25,7 @@ def operator_token(key: bytes, uid: int = NO_USER) -> str:
 
 def operator_of(token: str, keys: Iterable[bytes]) -> int | None:
     """Return the user id in an operator token, or None if none of the keys signed the token."""
-    if not _FORM.fullmatch(token):
+    if not OPERATOR_TOKEN.fullmatch(token):
         return None
     uid = int(token[:8], 16)
     is_valid = any(hmac.compare_digest(token, operator_token(key, uid)) for key in keys)
