@@ -80,7 +80,7 @@ class Scenario(NamedTuple):
     calls_per_s: float = 30
     timeout_s: float = 2
     """The caller's own timeout."""
-    max_attempts: int = 3
+    max_attempts: int | None = None
 
     @property
     def duration_s(self) -> float:

@@ -193,7 +193,8 @@ class CallsTable(_Table, frozen=True, kw_only=True):
         int | UnsetType,
         _about(
             "How often an idempotent request may be sent. Failed connections do not count. The "
-            f"default is {DEFAULT_MAX_ATTEMPTS}.",
+            f"default is {DEFAULT_MAX_ATTEMPTS}, but status 500 is then repeated only once on "
+            "the same version.",
             minimum=1,
             maximum=ATTEMPTS_MAX,
         ),

@@ -2,7 +2,8 @@
 
 1. A request that no application has seen goes to another instance.
 2. An idempotent request is also repeated after a broken connection or a retryable status, within
-   its attempts and the retry budget.
+   its attempts and the retry budget. By default, it does not return to a version that has twice
+   responded with an internal error, such as status 500.
 3. The caller's own timeout ends the call. A slow request is repeated only after an attempt timeout.
 4. If the last instance has just left or begun to refuse connections, the call waits for the next
    one. Once such a wait has expired, no further call of the process waits until a call succeeds.
@@ -17,12 +18,14 @@ durations.
 Sources: tower's retry policy, gRFC A6 (pushback) and HAProxy's connection retries.
 """
 
+from collections import Counter
 from collections.abc import Collection
 from math import inf
 from typing import Final, Literal
 
 import msgspec
 
+from waypost._balance.outcome import RATE_LIMITS
 from waypost.model import InstanceId
 
 FailureKind = Literal["refused", "unsent", "reset", "status", "attempt_timeout", "timeout"]
@@ -47,6 +50,14 @@ SHORTEST_S: Final = 0.001
 """The shortest attempt or wait. Client libraries reject a timeout of 0, or do not block at all."""
 _PUSHBACK_S_MAX: Final = 10.0
 """The longest pushback for a call without a timeout. An error is better than a long pause."""
+_INTERNAL_ERRORS: Final = frozenset(("500", "DATA_LOSS", "INTERNAL", "UNKNOWN"))
+"""Status 500, which an unhandled exception causes, and the gRPC codes that correspond to it."""
+_INTERNAL_ERRORS_PER_VERSION: Final = 2
+"""The number of internal errors after which a call gives up on a version.
+
+The first may come from a broken instance. After the second, the request is probably at fault, and
+each service in a chain of calls would multiply any further attempts.
+"""
 
 
 class Failure(msgspec.Struct, frozen=True):
@@ -54,9 +65,11 @@ class Failure(msgspec.Struct, frozen=True):
 
     kind: FailureKind
     instance_id: InstanceId
+    version: str = ""
+    status: str = ""
+    """The status of the response, such as "503" or "INTERNAL", or "" if there was none."""
     retry_at_s: float | None = None
     """The time from which the server invites a retry. It is infinite to forbid a retry."""
-    is_rate_limit: bool = False
 
 
 class CallState(msgspec.Struct, kw_only=True):
@@ -66,6 +79,8 @@ class CallState(msgspec.Struct, kw_only=True):
     has_key: bool
     """Whether the call has an affinity key, which should stay on one instance."""
     max_attempts: int
+    is_max_attempts_explicit: bool = False
+    """Whether the user has set ``max_attempts``, which then also applies to internal errors."""
     wait_s: float
     """How long the call may wait for the next instance (rule 4). With 0, it never waits."""
     ends_at_s: float = inf
@@ -82,7 +97,7 @@ class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
     instance_ids: Collection[InstanceId]
     """The instances that can get calls."""
     has_untried: bool
-    """Whether any of these instances is one that the call has not tried yet."""
+    """Whether any of these instances is one that the call has not tried yet, and may try."""
     has_budget: bool
     """Whether the retry budget allows a retry of the latest attempt."""
     emptied_at_s: float
@@ -130,6 +145,20 @@ def decide(call: CallState, service: ServiceState, now_s: float) -> Return | Ret
     return _after_sent_attempt(call, service, last, now_s)
 
 
+def exhausted_versions(call: CallState) -> set[str]:
+    """Return the versions that must get no further attempt of the call (rule 2)."""
+    if call.is_max_attempts_explicit:
+        return set()
+
+    errors = Counter(
+        failure.version
+        for failure in call.failures
+        # With a pushback, the server itself says whether the request should be repeated.
+        if failure.status in _INTERNAL_ERRORS and failure.retry_at_s is None
+    )
+    return {version for version, count in errors.items() if count >= _INTERNAL_ERRORS_PER_VERSION}
+
+
 def _after_sent_attempt(
     call: CallState, service: ServiceState, last: Failure, now_s: float
 ) -> Return | Retry | Wait:
@@ -142,6 +171,8 @@ def _after_sent_attempt(
         # during the call. It may be restarting, so rule 4 applies.
         if last.kind == "reset" and not service.instance_ids:
             return _without_instance(call, service, now_s)
+        if exhausted_versions(call):
+            return Return("the request caused an internal error twice in the same version")
         return NO_OTHER_INSTANCE
 
     if not service.has_budget:
@@ -178,7 +209,7 @@ def _why_final(call: CallState, now_s: float) -> str:
         return "the call timed out"
     if sent and not call.is_idempotent:
         return "the request is not idempotent"
-    if call.has_key and any(failure.is_rate_limit for failure in failures):
+    if call.has_key and any(failure.status in RATE_LIMITS for failure in failures):
         return "a rate limit does not move an affinity key"
     if sent >= call.max_attempts:
         return "max_attempts was reached"

@@ -76,8 +76,9 @@ class Balancer:
                 is "header:NAME" (or only the name), "cookie:NAME", "caller" for one instance per
                 process, or a function that takes a ``CallRequest`` and returns a string, bytes, an
                 integer or None. Calls without a key use "least_response_time".
-            max_attempts: The maximum number of times that a request is sent, which is 3 by default.
-                Attempts that fail to connect do not count.
+            max_attempts: The maximum number of times that a request is sent. The default is 3, but
+                status 500 is then repeated only once on the same version. Attempts that fail to
+                connect do not count.
             attempt_timeout: How long each attempt waits for its response to start, in seconds. An
                 idempotent request then goes to another instance. Defaults to ``math.inf``.
             deadline: How long all attempts together wait for a response to start, in seconds.

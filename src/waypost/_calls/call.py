@@ -254,6 +254,7 @@ class BalancedCall(CallAdapter[_R]):
                 is_idempotent=self.is_idempotent,
                 has_key=self.key is not None,
                 max_attempts=self.settings.max_attempts,
+                is_max_attempts_explicit=self.settings.sources["max_attempts"] != "default",
                 wait_s=self.settings.wait_s,
                 has_waited_for_registry=has_failed_to_load,
             )
@@ -471,7 +472,7 @@ class BalancedCall(CallAdapter[_R]):
         """
         status = status_of_http(code)
         self.end(started, outcome, status, str(code), has_response=code != MISDIRECTED)
-        failure = Failure("status", started.endpoint.id, is_rate_limit=status in RATE_LIMITS)
+        failure = Failure("status", started.endpoint.id, started.instance.version, status)
         self.failover.add(started, failure)
 
         step = self.next_step()
@@ -543,9 +544,12 @@ class BalancedCall(CallAdapter[_R]):
         endpoint = started.endpoint
         has_response = kind == "status"  # The error carries a response with a failing status.
         error_name = self.name_of(error)  # If the error is a response, this is its status.
-        retry_at_s = self.retry_at_s(error) if has_response else None
         failure = Failure(
-            kind, endpoint.id, retry_at_s=retry_at_s, is_rate_limit=error_name in RATE_LIMITS
+            kind,
+            endpoint.id,
+            started.instance.version,
+            status=error_name if has_response else "",
+            retry_at_s=self.retry_at_s(error) if has_response else None,
         )
 
         if kind == "refused" and failure in self.failover.state.failures:

@@ -23,6 +23,7 @@ from waypost._balance.retries import (
     ServiceState,
     Wait,
     decide,
+    exhausted_versions,
 )
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
@@ -72,7 +73,9 @@ class Failover:
         """Decide how the call continues. The retry budget may add instances to ``avoided``."""
         now_s = monotonic()
         serving = self._route.service.pool.serving
-        untried = [endpoint for endpoint in serving if self._is_untried(endpoint)]
+        versions = exhausted_versions(self.state)
+        excluded = {endpoint.id for endpoint in serving if endpoint.instance.version in versions}
+        untried = [each for each in serving if self._is_untried(each) and each.id not in excluded]
         verdict = self._consult_budget(untried, now_s)
 
         service = ServiceState(
@@ -85,7 +88,8 @@ class Failover:
         decision = decide(self.state, service, now_s)
 
         if isinstance(decision, Retry):
-            return self._retry(decision, self._tried_ids(untried), avoided | verdict.avoided, now_s)
+            skipped = self._tried_ids(untried) | excluded
+            return self._retry(decision, skipped, avoided | verdict.avoided, now_s)
         if isinstance(decision, Wait):
             self._note_wait(decision, now_s)
         return decision
@@ -142,14 +146,14 @@ class Failover:
         return self._has_retried_status and kind != "attempt_timeout"
 
     def _retry(
-        self, retry: Retry, tried: set[InstanceId], avoided: frozenset[InstanceId], now_s: float
+        self, retry: Retry, skipped: set[InstanceId], avoided: frozenset[InstanceId], now_s: float
     ) -> Step:
         """Pick the instance for a retry, and charge the retry to the budget."""
         pool = self._route.service.pool
         failures = self.state.failures
         endpoint = pool.find(failures[-1].instance_id) if retry.is_same_instance else None
         try:
-            endpoint = endpoint or pool.pick_except(tried, self._key, avoided=avoided)
+            endpoint = endpoint or pool.pick_except(skipped, self._key, avoided=avoided)
         except NoInstance:  # The instance has left since the decision.
             return NO_OTHER_INSTANCE
 

@@ -111,7 +111,10 @@ SCENARIOS = {
     "one overloaded, key": Scenario(
         "read", "overloaded", calls={"policy": "affinity", "key": "caller"}
     ),
-    "all fail": Scenario("read", "fails", "fails", requests=3, instances=4),
+    "all fail": Scenario("read", "fails", "fails", requests=2, instances=4),
+    "all fail, three attempts": Scenario(
+        "read", "fails", "fails", requests=3, instances=4, calls={"max_attempts": 3}
+    ),
     "stream breaks": Scenario("write", "breaks"),
     # The caller's own timeout ends the call.
     "slow read": Scenario("read", "slow"),

@@ -14,6 +14,7 @@ from waypost._balance.retries import (
     ServiceState,
     Wait,
     decide,
+    exhausted_versions,
 )
 
 NOW_S = 100.0
@@ -65,3 +66,36 @@ def test_next_step(kinds: Any, facts: dict[str, Any], expected: object) -> None:
     step = decide(CallState(**call), ServiceState(**service), NOW_S)
 
     assert expected in step.why if isinstance(step, Return) else step == expected
+
+
+@pytest.mark.parametrize(
+    ("responses", "expected"),
+    [
+        ("old:500", set[str]()),
+        ("old:500 old:500", {"old"}),
+        (":500 :500", {""}),
+        ("old:INTERNAL old:UNKNOWN", {"old"}),
+        ("old:DATA_LOSS old:DATA_LOSS", {"old"}),
+        ("old:500 new:500", set[str]()),
+        ("old:500 old:503", set[str]()),
+        ("old:502 old:502", set[str]()),
+        ("old:UNAVAILABLE old:UNAVAILABLE", set[str]()),
+    ],
+)
+def test_two_internal_errors_exhaust_a_version(responses: str, expected: set[str]) -> None:
+    call = CallState(is_idempotent=True, has_key=False, max_attempts=3, wait_s=3)
+    for response in responses.split():
+        version, _, status = response.partition(":")
+        call.failures.append(Failure("status", "a", version, status))
+
+    assert exhausted_versions(call) == expected
+
+    call.is_max_attempts_explicit = True
+    assert not exhausted_versions(call)
+
+
+def test_internal_error_that_invites_a_retry_exhausts_no_version() -> None:
+    call = CallState(is_idempotent=True, has_key=False, max_attempts=3, wait_s=3)
+    call.failures += [Failure("status", "a", status="INTERNAL", retry_at_s=NOW_S)] * 2
+
+    assert not exhausted_versions(call)

@@ -37,7 +37,7 @@ def test_calls_without_retries_do_not_flood_the_first_instance_to_recover() -> N
 
 
 @pytest.mark.parametrize("processes", [1, 20, 200])
-@pytest.mark.parametrize("fault", ["dead", "hung"])
+@pytest.mark.parametrize("fault", ["dead", "hung", "fails"])
 def test_one_faulty_instance_fails_no_call(processes: int, fault: Fault) -> None:
     assert simulate(Scenario(fault, processes, 0.4, attempt_timeout_s=1), SEEDS).failed == 0
 
@@ -52,15 +52,36 @@ async def test_general_failure_is_retried_only_once(name: str) -> None:
         assert reports[-1].gave_up == "most instances are failing"
 
 
+@pytest.mark.parametrize(
+    ("max_attempts", "requests", "why"), [(None, 2, "internal error twice"), (3, 3, "max_attempts")]
+)
+async def test_status_500_is_repeated_once_unless_max_attempts_is_set(
+    max_attempts: int | None, requests: int, why: str
+) -> None:
+    async with (
+        replicas(*["500"] * 5, count=5) as servers,
+        caller("aiohttp", servers.balancer(max_attempts=max_attempts)) as call,
+    ):
+        with waypost.explain() as reports:
+            assert (await call("GET", URL)).status == 500
+
+        assert len(servers.requests) == requests
+        assert why in reports[0].gave_up
+
+
 @EVERY_CHANNEL
-@pytest.mark.parametrize("fault", ["INTERNAL", "RESOURCE_EXHAUSTED", "UNAVAILABLE 0"])
-async def test_general_grpc_failure_is_retried_only_once(kind: str, fault: str) -> None:
+@pytest.mark.parametrize(
+    ("fault", "attempts"), [("INTERNAL", 2), ("RESOURCE_EXHAUSTED", 3), ("UNAVAILABLE 0", 3)]
+)
+async def test_general_grpc_failure_is_retried_only_once(
+    kind: str, fault: str, attempts: int
+) -> None:
     async with grpc_replicas(*[fault] * 15, count=3) as servers:
         balancer = servers.balancer(idempotent=["*/Get"])
         for _ in range(5):
             await call_grpc(kind, balancer, "Get")
 
-        assert len(servers.requests) == 3 + 4
+        assert len(servers.requests) == attempts + 4
 
 
 async def test_general_failure_is_retried_only_once_by_the_simple_consumer() -> None:

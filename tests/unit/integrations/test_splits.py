@@ -115,6 +115,28 @@ async def test_calls_follow_the_split(name: str, calls: int, registry: waypost.R
 
 
 @pytest.mark.parametrize("name", BALANCED)
+async def test_third_attempt_leaves_a_version_that_has_failed_twice(
+    name: str, registry: waypost.Registry
+) -> None:
+    async with orders(name, registry, policy="affinity", key="X-User") as (send, faults):
+        await (service := registry.service("orders", policy="affinity")).ready()
+
+        def prefers_all_new_instances(key: str) -> bool:
+            ids: list[str] = []
+            for _ in range(3):
+                ids.append(service._live.pool.pick_except(ids, key).id)
+            return all(each.startswith("new") for each in ids)
+
+        user = next(filter(prefers_all_new_instances, map(str, range(1_000))))
+        faults += ["500", "500"]
+
+        versions = [each[:-2] for each in await send({"x-user": user})]
+
+    assert versions[:2] == ["new", "new"]
+    assert versions[2] != "new"
+
+
+@pytest.mark.parametrize("name", BALANCED)
 async def test_key_reaches_same_instance_in_every_client(
     name: str, registry: waypost.Registry
 ) -> None:
