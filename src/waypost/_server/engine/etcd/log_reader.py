@@ -18,6 +18,7 @@ Invariants:
 
 import asyncio
 import hashlib
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -227,19 +228,22 @@ async def _read_entry_keys(
     client: EtcdClient, keys: Keys, start: Position, end: Position
 ) -> list[rpc.KeyValue]:
     """Read the log keys that were written between two positions, one page at a time."""
-    stored: list[rpc.KeyValue] = []
-    key = keys.log
-    while True:
-        page = await client.range(
-            rpc.range_request(
-                key,
-                keys.log_end,
-                limit=_PAGE,
-                revision=end.revision,
-                min_mod_revision=start.revision + 1,
-            )
+
+    async def written_in(key: bytes, key_end: bytes, *, keys_only: bool) -> Sequence[rpc.KeyValue]:
+        request = rpc.range_request(
+            key,
+            key_end,
+            revision=end.revision,
+            min_mod_revision=start.revision + 1,
+            keys_only=keys_only,
         )
-        stored += page.kvs
-        if not page.more or not page.kvs:
-            return stored
-        key = page.kvs[-1].key + b"\0"  # The smallest key after this page.
+        return (await client.range(request)).kvs
+
+    # Bound each page by its last key. With a limit instead, etcd would load the whole rest of the
+    # range for every page before it filters by revision, which takes quadratic time.
+    listed = await written_in(keys.log, keys.log_end, keys_only=True)
+    stored: list[rpc.KeyValue] = []
+    for offset in range(0, len(listed), _PAGE):
+        page = listed[offset : offset + _PAGE]
+        stored += await written_in(page[0].key, page[-1].key + b"\0", keys_only=False)
+    return stored
