@@ -20,6 +20,7 @@ import msgspec
 
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.variables import ENV_FILE
+from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host
 from waypost._os.terminal import visible, warn
 
@@ -115,7 +116,7 @@ class Manifests:
             manifest = _Manifest(revision, files, intact_since)
             self._scans[folder] = _Scan(manifest, Comparison(revision))
 
-        self._directory.mkdir(0o700, exist_ok=True)
+        create_directory(self._directory)
         for scanned, scan in self._scans.items():
             encoded = zlib.compress(msgspec.msgpack.encode(scan.manifest))
             systemd_host.write_file(self._file_of(scanned), encoded, 0o600)

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host
 from waypost._deploy.manifests import Manifests
 from waypost._deploy.messages import Inheritance
@@ -54,9 +55,9 @@ class MachineState:
     def create(self, key: str, inheritance: Inheritance) -> None:
         """Bring the files into the current format. ``key`` is "" unless this machine has one."""
         for directory in self.directory.parent, self.directory:
-            directory.mkdir(0o700, exist_ok=True)
+            create_directory(directory)
         for directory in self._public.parent, self._public:
-            directory.mkdir(0o755, exist_ok=True)
+            create_directory(directory, 0o755)
 
         if key:
             systemd_host.write_file(self.directory / "key", key, 0o600)

@@ -32,6 +32,7 @@ from waypost._client.settings.variables import (
     ZONE_VARIABLE,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
+from waypost._consensus.storage.files import create_directory
 from waypost._lifecycle.channel import CHANNEL_VARIABLE
 from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import may_have_token
@@ -114,9 +115,9 @@ def variables_from_file(program: "LocalProgram") -> dict[str, str]:
 
     if program.table.data:
         env["STATE_DIRECTORY"] = str(program.data_folder)
-        program.data_folder.mkdir(0o700, parents=True, exist_ok=True)
+        create_directory(program.data_folder)
     for path in *program.table.volumes, *program.table.temporary:
-        (program.file.parent / path).mkdir(parents=True, exist_ok=True)
+        create_directory(program.file.parent / path, 0o777)
 
     for key, address in program.outside.items():
         with suppress(OSError):

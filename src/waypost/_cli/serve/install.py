@@ -19,17 +19,18 @@ import socket
 import sys
 import tempfile
 import time
-import tomllib
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
 import waypost
+from waypost._application.toml_parser import parse_toml
 from waypost._cli import exits
 from waypost._cli.output import echo
 from waypost._cli.serve.access import must_be_secured, read_join
 from waypost._client.admin import request_access, request_cluster
+from waypost._consensus.storage.files import create_directory
 from waypost._deploy import needrestart
 from waypost._deploy import systemd_host as host
 from waypost._net.host_port import split_host_port
@@ -41,6 +42,7 @@ from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest, C
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
 from waypost._server.transport.operator_socket import USUAL_DATA_DIR, operator_connection_string
+from waypost._user_files import read_user_file
 from waypost.errors import Rejected, WaypostError
 
 UNIT: Final = "waypost.service"
@@ -107,12 +109,12 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     require_usable_python()
 
     # Keep the current contents of the files, so that a failed start can restore them.
-    old_files = {
-        file: file.read_text("utf-8-sig") for file in (CONFIG_FILE, SECRET_FILE) if file.exists()
-    }
+    old_files = {file: read_user_file(file) for file in (CONFIG_FILE, SECRET_FILE) if file.exists()}
     old_config_text = old_files.get(CONFIG_FILE, "")
     settings = merged_settings(old_config_text, arguments)  # These are saved in the file.
     options = _validated(command, settings, join)  # These are the parsed settings, with defaults.
+    # The secret is read only once, because its file may be a pipe.
+    secret = read_cluster_secret(options["secret_file"]).text if options["secret_file"] else ""
 
     old_state = _cluster_state()
     was_running = _property("MainPID") != "0"  # systemd reports 0 for a unit without a process.
@@ -121,7 +123,7 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     pending_join = _pending_join(join, old_state, is_learner=options["learner"])
 
     host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
-    saved_settings = _write_config_and_secret(old_config_text, settings)
+    saved_settings = _write_config_and_secret(old_config_text, settings, secret)
     digest = _installation_digest(saved_settings)
     host.write_file(UNIT_FILE, unit_text(digest))
     needrestart.exclude_units()
@@ -203,9 +205,9 @@ def merged_settings(old_config_text: str, arguments: dict[str, Any]) -> dict[str
 def _parsed(text: str) -> dict[str, Any]:
     """Parse a configuration file, and spell its keys with hyphens, like the options."""
     try:
-        return {key.replace("_", "-"): value for key, value in tomllib.loads(text).items()}
+        return {key.replace("_", "-"): value for key, value in parse_toml(text).items()}
     except ValueError as error:
-        raise Rejected(f"{CONFIG_FILE} is not valid ({error}). Correct the file.") from None
+        raise Rejected(f"{CONFIG_FILE}: {error}") from None
 
 
 def _validated(command: click.Command, settings: dict[str, Any], join: str) -> dict[str, Any]:
@@ -223,8 +225,6 @@ def _validated(command: click.Command, settings: dict[str, Any], join: str) -> d
 
     _, invite = read_join(join)
     must_be_secured(options, options["host"], is_invited=invite is not None)
-    if options["secret_file"]:
-        read_cluster_secret(options["secret_file"])
 
     identity = member_identity(str(USUAL_DATA_DIR))
     if invite and identity and identity.fingerprint not in ("", invite.fingerprint):
@@ -259,16 +259,17 @@ def unit_text(digest: str) -> str:
     )
 
 
-def _write_config_and_secret(old_config_text: str, settings: dict[str, Any]) -> dict[str, Any]:
+def _write_config_and_secret(
+    old_config_text: str, settings: dict[str, Any], secret: str
+) -> dict[str, Any]:
     """Write the configuration file and the secret, and return the settings as they were saved."""
     if not CONFIG_FILE.parent.exists():
-        CONFIG_FILE.parent.mkdir()
+        create_directory(CONFIG_FILE.parent)
         CONFIG_FILE.parent.chmod(0o755)
 
     # Copy the secret, because the given file may be temporary, or readable only by root.
-    if settings.get("secret-file"):
-        secret = Path(settings["secret-file"]).read_text()
-        host.write_file(SECRET_FILE, secret, 0o640, host.NODE_USER)
+    if secret:
+        host.write_file(SECRET_FILE, f"{secret}\n", 0o640, host.NODE_USER)
         settings = settings | {"secret-file": str(SECRET_FILE)}
 
     # If no setting has changed, keep the file's text with the user's comments.

@@ -7,6 +7,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from waypost._consensus.storage.files import create_directory
 from waypost._net.ip import is_loopback
 from waypost._os.terminal import warn
 from waypost._protocol.member_names import validate_member_name
@@ -78,7 +79,7 @@ def _choose(folder: Path, host: str, port: int, name: str) -> Path:
 
 def _create(directory: Path) -> None:
     """Create a private directory, and raise ``OSError`` unless it can be written."""
-    directory.mkdir(0o700, parents=True, exist_ok=True)
+    create_directory(directory)
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         file.write(b"\0")
 

@@ -18,10 +18,12 @@ import errno
 import os
 import sys
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Protocol, TypeVar
 
 from waypost._consensus.storage.files import (
     File,
+    create_directory,
     open_directory,
     open_file,
     read_at,
@@ -95,7 +97,7 @@ class RealDisk:
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self.root = os.fspath(root)
-        os.makedirs(self.root, mode=0o700, exist_ok=True)
+        create_directory(Path(self.root))
         self._dir = open_directory(self.root)
 
         # Files are opened relative to the directory's descriptor, so they stay in this directory

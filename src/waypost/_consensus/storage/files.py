@@ -8,6 +8,7 @@ import errno
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -147,3 +148,18 @@ def sync_to_disk(path: Path) -> None:
         sync_file(file, is_directory=is_directory)
     finally:
         os.close(file)
+
+
+def create_directory(path: Path, mode: int = 0o700) -> None:
+    """Create a directory and its missing ancestors, so that they survive a power failure.
+
+    Syncing the files in a new directory does not make the directory's own name durable. The
+    ancestors get the default mode. An existing directory is left unchanged.
+    """
+    if path.is_dir():
+        return
+    if path.parent != path and not path.parent.exists():
+        create_directory(path.parent, 0o777)
+    path.mkdir(mode, exist_ok=True)
+    with suppress(PermissionError):  # A parent can be writable without being readable.
+        sync_to_disk(path.parent)

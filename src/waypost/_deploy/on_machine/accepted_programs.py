@@ -17,6 +17,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
@@ -154,7 +155,7 @@ class AcceptedPrograms:
     def create_data_folder(self, name: str) -> None:
         """Create a program's data folder, which a later deploy expects even if it has never run."""
         folder = units.data_folder(self._files.account(name)).relative_to("/")
-        (self._root / folder).mkdir(0o700, exist_ok=True)
+        create_directory(self._root / folder)
 
     def repair_mounts(self, names: Collection[str]) -> list[str]:
         """Give some running programs the mounts that they have lost, and return those restarted."""

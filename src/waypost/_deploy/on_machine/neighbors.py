@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from waypost._application import program_checks
 from waypost._application.private_ports import GUARD_NAME, LOADED_FILE
+from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine.locks import machine_lock
@@ -81,7 +82,7 @@ def protect(root: Path) -> None:
     has_new_guard = host.write_file(root / _GUARD_FILE, _GUARD_TEXT)
     link = root / _BOOT_LINK
     if not link.is_symlink():
-        link.parent.mkdir(exist_ok=True)
+        create_directory(link.parent, 0o777)
         link.symlink_to(f"/{_GUARD_FILE}")
         host.run("sync", str(link.parent))
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
+from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
@@ -45,7 +46,7 @@ class UnitFiles:
     def enable(self, target: str) -> None:
         """Make a boot start a target."""
         link = self.boot_link(target)
-        link.parent.mkdir(exist_ok=True)
+        create_directory(link.parent, 0o777)
         if not link.is_symlink():
             link.symlink_to(Path("/", self.directory.relative_to(self._root), target))
             host.run("sync", str(link.parent))

@@ -25,6 +25,7 @@ from typing import Final
 
 from waypost._application.programs import FileProgram
 from waypost._application.writable_paths import keys_and_paths, linked_volumes, overlap
+from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine import env_files
@@ -217,14 +218,14 @@ class Volumes:
     def _provide(self, path: str, user: str) -> None:
         """Store a volume's user, and create its folder or give the existing one to that user."""
         host.ensure_user(user, f"volumes of {self._release.source}", str(units.cache_folder(user)))
-        self._users.mkdir(0o700, exist_ok=True)
+        create_directory(self._users)
         host.write_file(self._users / units.folder_name_of(path), user, 0o600)
 
         folder = self._folder_of(path)
         all_volumes = folder.parent.parent
-        all_volumes.mkdir(0o700, exist_ok=True)
+        create_directory(all_volumes)
         all_volumes.chmod(0o700)  # A restore may have created it.
-        folder.parent.mkdir(0o700, exist_ok=True)
+        create_directory(folder.parent)
 
         if not folder.is_dir():
             _create_copy(self._release.path, path, folder, user, self._reader_of_volume(path))
@@ -348,6 +349,7 @@ def _create_copy(release: Path, path: str, folder: Path, user: str, reader: Read
 
     host.run("sync", "--file-system", unfinished)
     unfinished.rename(folder)
+    sync_to_disk(folder.parent)
 
 
 def _copy(release: Path, path: str, reader: Reader, target: Path | None) -> list[str]:

@@ -17,7 +17,7 @@ from waypost._consensus.core.contract import NO_BALLOT, HardState, SnapshotMeta,
 from waypost._consensus.core.entry import KIND_BATCH, Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.disk import RealDisk
-from waypost._consensus.storage.files import sync_to_disk
+from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
 from waypost._consensus.storage.wal import Wal
@@ -116,7 +116,7 @@ def restore(
     staging = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
     if staging.exists():
         shutil.rmtree(staging)  # Remove the leftovers of an interrupted restore.
-    staging.parent.mkdir(parents=True, exist_ok=True)
+    create_directory(staging.parent, 0o777)
 
     cluster = secrets.token_hex(8)
     snap = SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, chain=0)

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from waypost._consensus.storage.files import sync_to_disk
+from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
@@ -130,7 +130,7 @@ class ScheduledBackups:
 
     def _known(self) -> dict[datetime, Path]:
         """Return this node's backup files by the time in their names. Create a missing folder."""
-        self._folder.mkdir(0o700, parents=True, exist_ok=True)
+        create_directory(self._folder)
         paths = self._folder.glob(f"{self._prefix}{'[0-9]' * 8}T{'[0-9]' * 6}Z.snap")
         return {
             datetime.fromisoformat(path.stem.removeprefix(self._prefix)): path for path in paths
@@ -139,7 +139,7 @@ class ScheduledBackups:
     async def _save(self) -> None:
         part = self._folder / f".{self._prefix}part"
         _, chunks = await self._registry.admin.backup("linearizable")
-        await asyncio.to_thread(self._folder.mkdir, 0o700, parents=True, exist_ok=True)
+        await asyncio.to_thread(create_directory, self._folder)
 
         try:
             part.unlink(missing_ok=True)

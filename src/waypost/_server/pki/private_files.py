@@ -4,7 +4,13 @@ import os
 import secrets
 from pathlib import Path
 
-from waypost._consensus.storage.files import open_file, sync_file, sync_to_disk, write_at
+from waypost._consensus.storage.files import (
+    create_directory,
+    open_file,
+    sync_file,
+    sync_to_disk,
+    write_at,
+)
 
 
 def create_private(path: Path, content: bytes) -> None:
@@ -28,7 +34,7 @@ def replace_private(path: Path, content: bytes) -> None:
 def _write_temporary(path: Path, content: bytes) -> Path:
     """Write the content to a temporary file next to ``path``, sync it, and return its path."""
     for folder in (path.parent.parent, path.parent):
-        folder.mkdir(0o700, parents=True, exist_ok=True)
+        create_directory(folder)
 
     temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
     file = open_file(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL)

@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._consensus.storage.files import sync_file
+from waypost._consensus.storage.files import create_directory, sync_file
 from waypost._server.registry.audit.retention import copy_fairly
 from waypost.model import Revision
 
@@ -110,7 +110,7 @@ class LineFiles:
         if files and files[-1].stat().st_size <= FILE_BYTES_MAX:
             return files[-1]
 
-        self._folder.mkdir(0o700, parents=True, exist_ok=True)
+        create_directory(self._folder)
         # The limit must cover the new file and one file into which the oldest ones are merged.
         untouched_count = FILES_MAX - 2
         oldest = files[:-untouched_count]
