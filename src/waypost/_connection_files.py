@@ -19,6 +19,8 @@ from collections.abc import MutableMapping
 from contextlib import suppress
 from typing import Any, Final
 
+from waypost._user_files import read_user_file
+
 ADDRESS_VARIABLE: Final = "WAYPOST"
 _PRIVATE_PREFIX: Final = "/dev/shm/waypost-"
 """The start of the name under which a private file is created. The creator's pid follows it.
@@ -68,8 +70,7 @@ def read_connection_file(path: str) -> str:
     """Return the text of a file, even if this process has lost the right to read it again.
 
     Raises:
-        OSError: The file cannot be read.
-        UnicodeDecodeError: The file is not a text file.
+        OSError: The file cannot be read, is too large or is not UTF-8.
     """
     # Prefer the descriptor of a private file, which works even if the path no longer does.
     descriptor = inherited_descriptor(path)
@@ -86,8 +87,7 @@ def read_connection_file(path: str) -> str:
 def _read_by_path(path: str) -> str:
     """Open and read a file. Cache its text if this process may later lose access to the file."""
     try:
-        with open(path) as file:
-            text = file.read()
+        text = read_user_file(path)
     except PermissionError:
         if path in _texts_read_as_root:
             return _texts_read_as_root[path]
@@ -129,7 +129,7 @@ def retain_connection_file(env: MutableMapping[Any, Any]) -> None:
     can_be_read_again = has_descriptor or os.path.isfile(path)
     if can_be_read_again:
         # This read only fills the cache. The client reports any error when it needs the file.
-        with suppress(OSError, UnicodeDecodeError):
+        with suppress(OSError):
             read_connection_file(path)
 
     if path in _private_texts:

@@ -7,7 +7,6 @@ up`` or in production.
 """
 
 import os
-import tomllib
 from collections.abc import Collection, Iterator
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -31,14 +30,15 @@ from waypost._application.table_errors import (
     unknown_section,
 )
 from waypost._application.tables import TABLES, WORKER_AND_JOB_TABLES, RunTable, ServiceTable, Stage
+from waypost._application.toml_parser import parse_toml
 from waypost._application.variables import Environment
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.identity_validation import validate_grants
 from waypost._protocol.native.configuration import validate_entry, validate_source
 from waypost._protocol.native.declarations import NAMED_KINDS, Entry, EntryKey, EntryKind, key_text
+from waypost._user_files import UnusableFile, read_user_file
 from waypost.errors import Denied, Invalid, Rejected, did_you_mean
 from waypost.model import qualified, validate_namespace
-from waypost.model._limits import REQUEST_BYTES_MAX
 
 DEFAULT_FILE: Final = "services.toml"
 
@@ -54,6 +54,17 @@ class Written(NamedTuple):
 _K = TypeVar("_K")
 _T = TypeVar("_T", bound=msgspec.Struct)
 _V = TypeVar("_V", Written, FileProgram)
+
+
+class Documents(NamedTuple):
+    """The parsed files at a path. A pipe can be read only once, so a command keeps the result."""
+
+    path: Path
+    by_file: dict[Path, dict[str, Any]]
+
+    def copies(self) -> dict[Path, dict[str, Any]]:
+        """Return the documents in a form from which the caller may remove top-level keys."""
+        return {file: dict(document) for file, document in self.by_file.items()}
 
 
 class Configuration(NamedTuple):
@@ -85,11 +96,22 @@ def read_configuration(
     Raises:
         Invalid: A file is invalid.
     """
+    return configuration_of(read_documents(path), namespace, environment, stage)
+
+
+def read_documents(path: Path) -> Documents:
+    """Parse a file or all files below a directory, or raise ``Invalid``."""
     files = list(_files_below(path)) if path.is_dir() else [path]
     if not files:
         raise Invalid(f"{path} has no .toml files. Check the path.")
+    return Documents(path, {file: _parse(file) for file in files})
 
-    documents = {file: _parse(file) for file in files}
+
+def configuration_of(
+    parsed: Documents, namespace: str, environment: Environment, stage: Stage = "production"
+) -> Configuration:
+    """Return the configuration in parsed files. The rest is as in ``read_configuration``."""
+    documents = parsed.copies()
     own_namespace = _pop_namespace(documents)
     namespace = own_namespace or namespace
 
@@ -123,7 +145,7 @@ def read_configuration(
 
     # The default source is the full path. If unrelated files shared a source, applying one of them
     # could prune the entries of the other.
-    source = source or str(path.resolve())
+    source = source or str(parsed.path.resolve())
     return Configuration(
         source=source,
         entries=entries,
@@ -134,10 +156,9 @@ def read_configuration(
     )
 
 
-def read_namespace(path: Path) -> str:
-    """Return the namespace that the files at a path name, or ""."""
-    files = _files_below(path) if path.is_dir() else [path]
-    return _pop_namespace({file: _parse(file) for file in files})
+def namespace_in(parsed: Documents) -> str:
+    """Return the namespace that the files name, or ""."""
+    return _pop_namespace(parsed.copies())
 
 
 def read_program(file: Path, name: str) -> FileProgram:
@@ -209,30 +230,40 @@ def _in_namespace(program: FileProgram, namespace: str) -> FileProgram:
     return placed
 
 
-def _files_below(directory: Path) -> Iterator[Path]:
-    # A glob would silently skip an unreadable directory, and its entries would then be pruned.
-    # ``listdir`` raises an error instead.
-    for name in sorted(os.listdir(directory)):  # noqa: PTH208
-        if name.startswith("."):
-            continue
+def _files_below(top: Path) -> Iterator[Path]:
+    """Yield the TOML files below a directory, or raise ``Invalid`` at a loop of links."""
+    visited = set[Path]()  # Even without a loop, links can multiply the ways to a directory.
 
-        path = directory / name
-        if path.is_dir():
-            yield from _files_below(path)
-        elif path.suffix == ".toml":
-            yield path
+    def walk(directory: Path, outer: tuple[Path, ...]) -> Iterator[Path]:
+        real = directory.resolve()
+        if any(entered.is_relative_to(real) for entered in outer):
+            raise Invalid(f"{directory} leads back to {real}, which makes a loop. Remove the link.")
+        if real in visited:
+            return
+        visited.add(real)
+
+        # A glob would silently skip an unreadable directory, and its entries would then be pruned.
+        # ``listdir`` raises an error instead.
+        for name in sorted(os.listdir(directory)):  # noqa: PTH208
+            if name.startswith("."):
+                continue
+
+            path = directory / name
+            if path.is_dir():
+                yield from walk(path, (*outer, real))
+            elif path.suffix == ".toml":
+                yield path
+
+    return walk(top, ())
 
 
 def _parse(file: Path) -> dict[str, Any]:
-    with file.open("rb") as stream:
-        data = stream.read(REQUEST_BYTES_MAX + 1)
-    if len(data) > REQUEST_BYTES_MAX:
-        raise Invalid(f"{file} is larger than {REQUEST_BYTES_MAX >> 20} MiB. Divide it.")
-
     try:
-        return tomllib.loads(data.decode("utf-8-sig"))
-    except (ValueError, RecursionError) as error:
-        raise Invalid(f"{file}: The file is not valid TOML. {error}.") from None
+        return parse_toml(read_user_file(file))
+    except UnusableFile as error:
+        raise Invalid(f"Cannot read {file} ({error.strerror}).") from None
+    except ValueError as error:
+        raise Invalid(f"{file}: {error}") from None
 
 
 def _source_of(file: Path, value: object, earlier: str) -> str:

@@ -86,11 +86,14 @@ def _parse_host_pattern(text: str) -> str:
 def _load_certificates(path: str) -> "ssl.SSLContext":
     import ssl
 
+    from waypost._net.tls import clean_copy
+
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The CA may be an intermediate one.
 
     try:
-        context.load_verify_locations(path)
+        with clean_copy(path) as authorities:
+            context.load_verify_locations(authorities or "")
     except OSError as error:
         why = "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise ValueError(

@@ -39,6 +39,7 @@ from waypost._protocol.access.credentials import SECRET_BYTES, WITHOUT_TOKEN, va
 from waypost._protocol.access.identities import Grants, grants_text, sha256_of, token_of
 from waypost._protocol.access.identity_validation import validate_identity_name
 from waypost._protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
+from waypost._user_files import read_user_file
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
 MODES: Final = {
@@ -329,7 +330,7 @@ def _token_from(file: Path | None) -> str:
     if file is None:
         return token_of(secrets.token_bytes(SECRET_BYTES))
 
-    token = file.read_text(errors="replace").strip()
+    token = read_user_file(file).strip()
     validate_token(token)
     return token
 

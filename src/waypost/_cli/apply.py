@@ -20,7 +20,13 @@ import click
 from waypost._application import differences
 from waypost._application.entries import table_of
 from waypost._application.environments import in_environment, refuse_ambient
-from waypost._application.files import Configuration, read_configuration, read_namespace, with_file
+from waypost._application.files import (
+    Configuration,
+    configuration_of,
+    namespace_in,
+    read_documents,
+    with_file,
+)
 from waypost._application.tables import TABLES, values_of
 from waypost._application.toml_text import entry_text, line_text
 from waypost._cli import exits, output
@@ -127,7 +133,7 @@ async def _send(
     except Unavailable:
         # Report an invalid file even without a registry. The default namespace is unknown, so
         # validate the file with a placeholder.
-        read_configuration(path, "any", os.environ)
+        configuration_of(read_documents(path), "any", os.environ)
         raise
 
     configuration = _configuration_at(path, namespace, default)
@@ -167,19 +173,20 @@ def _configuration_at(
         namespace_option: The value of ``--namespace``, if it is given.
         default_namespace: The namespace from that option, or else from the shell or the identity.
     """
-    file_namespace = read_namespace(path)
+    documents = read_documents(path)
+    file_namespace = namespace_in(documents)
     if file_namespace and namespace_option is None:
         # The files name their own namespace. If the shell or the identity has a different one, it
         # is unclear whether the user means production or that environment, so raise an error.
         refuse_ambient(default_namespace, file_namespace)
 
-    configuration = read_configuration(path, default_namespace, os.environ)
+    configuration = configuration_of(documents, default_namespace, os.environ)
     has_named_source = configuration.source != str(path.resolve())  # The path is the default.
     is_application = bool(configuration.programs) and has_named_source
     if namespace_option and (file_namespace or is_application):
         # Here, the option names an environment, such as staging, whose entries are derived from
-        # those of production. Read the files again without a default namespace to get those.
-        production = read_configuration(path, "", os.environ)
+        # those of production. Interpret the files again without a default namespace to get those.
+        production = configuration_of(documents, "", os.environ)
         return in_environment(production, environment=namespace_option)
     return configuration
 

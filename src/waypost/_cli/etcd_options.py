@@ -1,11 +1,11 @@
 """The options with which ``waypost serve`` and ``waypost cluster init`` connect to etcd."""
 
-from pathlib import Path
 from typing import Final
 
 import click
 
 from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._user_files import read_user_file
 
 _FILE: Final = click.Path(exists=True, dir_okay=False)
 ETCD_OPTIONS: Final = (
@@ -47,7 +47,7 @@ def etcd_settings(
     A cluster member may be given etcd credentials but no endpoints. The member uses those
     credentials if the cluster later switches to the etcd engine.
     """
-    lines = Path(etcd_password_file).read_text("utf-8").splitlines() if etcd_password_file else []
+    lines = read_user_file(etcd_password_file).splitlines() if etcd_password_file else []
     return EtcdSettings(
         endpoints=tuple(etcd.split(",")) if etcd else (),
         prefix=etcd_prefix,

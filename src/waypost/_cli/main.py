@@ -24,6 +24,7 @@ from waypost._extensions import Command, absolute, extensions
 from waypost._os.terminal import sentence, warn
 from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
+from waypost._user_files import UnusableFile
 from waypost.errors import WaypostError, did_you_mean, redacted
 
 GROUPS: Final = {
@@ -330,6 +331,8 @@ def _format_usage_error(error: click.UsageError) -> str:
 def _format_os_error(error: OSError) -> str:
     """Format an OS error, with the path and a suggested fix if they are known."""
     problem = error.strerror or str(error)
+    if isinstance(error, UnusableFile):  # Its reason includes the fix.
+        return f"Cannot use {without_misplaced_secret(error.filename)} ({problem})."
     if isinstance(error.filename, str | bytes):
         path = Path(os.fsdecode(error.filename))
         problem = f"Cannot use {without_misplaced_secret(str(path))} ({problem.lower()})."

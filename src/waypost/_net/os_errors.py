@@ -4,10 +4,14 @@ import os
 import socket
 import sys
 
+from waypost._user_files import UnusableFile
+
 
 def failure_reason(error: OSError) -> str:
     """Return the reason for a socket error in lowercase, without the address that asyncio adds."""
     number = error.errno or 0
+    if isinstance(error, UnusableFile):
+        return str(error.strerror)
     if isinstance(error, ConnectionRefusedError):
         return "connection refused"
     # The errors of the resolver have their own numbers, which are positive on macOS. On Windows,

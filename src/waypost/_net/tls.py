@@ -19,6 +19,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from waypost._user_files import read_user_file
+
 _RECORD_BYTES: Final = 16 << 10
 """The maximum payload of a TLS record (RFC 8446, section 5.1), and therefore of one read."""
 _BUFFER_BYTES: Final = 64 << 10
@@ -81,6 +83,20 @@ def load_chain(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
     with _temporary_file() as path:
         path.write_bytes(key + b"\n" + chain)
         context.load_cert_chain(path, password="")  # Keep OpenSSL from prompting for a password.
+
+
+@contextmanager
+def clean_copy(path: str | None) -> Generator[Path | None]:
+    """Yield a temporary copy of a user's PEM file for OpenSSL, or None if there is no path.
+
+    OpenSSL would read an endless file forever, and would not say that a file is not UTF-8.
+    """
+    if not path:
+        yield None
+        return
+    with _temporary_file() as copy:
+        copy.write_bytes(read_user_file(path).encode())
+        yield copy
 
 
 @contextmanager

@@ -14,6 +14,7 @@ import click
 
 from waypost._cli.options import GroupedCommand
 from waypost._cli.unknown_variables import warn_of_unknown_variables
+from waypost._user_files import read_user_file
 from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_SERVE_"
@@ -107,12 +108,14 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
                 "with --config."
             )
 
-    import tomllib
+    from waypost._application.toml_parser import parse_toml
 
     try:
-        settings = tomllib.loads(path.read_text("utf-8-sig"))
-    except (OSError, ValueError) as error:
-        raise click.BadParameter(f"Cannot read {path} ({error}).") from None
+        settings = parse_toml(read_user_file(path))
+    except OSError as error:
+        raise click.BadParameter(f"Cannot read {path} ({error.strerror}).") from None
+    except ValueError as error:
+        raise click.BadParameter(f"Cannot read {path}. {error}") from None
 
     # The file cannot set --config itself, which configurable() has inserted as the first option.
     _config, *settable = context.command.params

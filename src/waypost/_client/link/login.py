@@ -17,6 +17,7 @@ from waypost._protocol.access.credentials import (
     without_misplaced_secret,
 )
 from waypost._protocol.native import wire
+from waypost._user_files import read_user_file
 from waypost.errors import Unauthenticated, WaypostError
 
 log = SafeLogger("waypost.client")
@@ -96,9 +97,9 @@ def _renewal_delay_s(left_s: float) -> float:
 
 def _read_jwt(file: Path) -> str:
     try:
-        text = file.read_text().strip()
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "not a text file"
+        text = read_user_file(file).strip()
+    except OSError as error:
+        why = error.strerror
     else:
         if text.count(".") == 2:
             validate_jwt_size(text)  # The node would refuse the frame without naming the JWT.

@@ -23,6 +23,7 @@ from waypost._os.cache_files import open_cache_file, replace_cache_file
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.calls.service_hosts import DEFAULT_SITE
 from waypost._protocol.native.wire import Welcome
+from waypost._user_files import read_user_file
 
 CREDENTIALS_MAX: Final = 256
 """The number of credentials in a file. Rotations add entries, so the oldest ones are dropped."""
@@ -120,7 +121,7 @@ def _credential_key(registry: ConnectionString | None) -> str:
     if registry is not None and registry.jwt_file is not None:
         # A JWT is replaced every few minutes, but these claims stay the same for a workload.
         try:
-            encoded_payload = registry.jwt_file.read_text().split(".")[1]
+            encoded_payload = read_user_file(registry.jwt_file).split(".")[1]
             payload = urlsafe_b64decode(encoded_payload + "==")  # A JWT omits the padding.
             claims = msgspec.json.decode(payload, type=dict[str, Any])
         except (OSError, ValueError, IndexError, msgspec.MsgspecError):

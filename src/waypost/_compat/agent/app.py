@@ -47,6 +47,7 @@ from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.allowed_addresses import AllowedAddresses, Network
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.fd_limits import Files
+from waypost._user_files import read_user_file
 from waypost.errors import Denied, Invalid, Unauthenticated
 from waypost.model import validate_namespace
 
@@ -288,7 +289,7 @@ def _read_token(file: Path | None) -> tuple[str, str]:
     """Read a file that holds a token or a connection string. Return the token and the namespace."""
     if file is None:
         return "", ""
-    text = file.read_text(errors="replace").strip()
+    text = read_user_file(file).strip()
     token = text
     namespace = ""
     if "@" in text:

@@ -2,7 +2,6 @@
 
 import re
 import ssl
-from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl
 
@@ -11,7 +10,9 @@ import msgspec
 from waypost._compat.sync.entries import digest
 from waypost._net.host_port import join_host_port, parse_host_port, split_host_port
 from waypost._net.ip import is_loopback
+from waypost._net.tls import clean_copy
 from waypost._protocol.access.credentials import without_misplaced_secret
+from waypost._user_files import read_user_file
 from waypost.errors import Invalid, none_of
 
 
@@ -102,7 +103,7 @@ class Location(msgspec.Struct, frozen=True):
         file = self.options["token-file"]
 
         try:
-            token = Path(file).read_text(errors="replace").strip()
+            token = read_user_file(file).strip()
         except OSError as error:
             error.filename = without_misplaced_secret(file)
             raise
@@ -125,9 +126,14 @@ class Location(msgspec.Struct, frozen=True):
 
     def tls_context(self) -> ssl.SSLContext:
         try:
-            context = ssl.create_default_context(cafile=self.options.get("ca"))
-            if "cert" in self.options:
-                context.load_cert_chain(self.options["cert"], self.options.get("key"))
+            with (
+                clean_copy(self.options.get("ca")) as ca,
+                clean_copy(self.options.get("cert")) as cert,
+                clean_copy(self.options.get("key")) as key,
+            ):
+                context = ssl.create_default_context(cafile=ca)
+                if cert:
+                    context.load_cert_chain(cert, key)
         except OSError as error:
             raise Invalid(
                 f"The ca, cert and key options must refer to PEM files: {error}", field="ca"

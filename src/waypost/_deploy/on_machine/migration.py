@@ -12,13 +12,13 @@ The files of a deploy have had these formats:
 ``read_inheritance`` is the migration from format 1. The planner's half of it is ``adoption``.
 """
 
-import tomllib
 from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
 
 from waypost._application.local_programs import LocalProgram
+from waypost._application.toml_parser import parse_toml
 from waypost._application.variables import expanded, read_env_file
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion, Inheritance, job_key_of, label_in, label_of
@@ -127,7 +127,7 @@ def _job_keys(
     state: MachineState, name: str, latest: AcceptedVersion, history: Iterable[str]
 ) -> tuple[str, ...]:
     """Return the keys for which a one-time job has certainly succeeded."""
-    document = tomllib.loads(state.saved_file(name, latest.version, "toml").read_text("utf-8"))
+    document = parse_toml(state.saved_file(name, latest.version, "toml").read_text("utf-8"))
     tables = {identity_of(written): table for written, table in document["jobs"].items()}
     variables = read_env_file(state.saved_file(name, latest.version, "env"), {})
 

@@ -8,6 +8,7 @@ Root runs nothing from the folder, and a link in it cannot make root read a file
 program. Variables come only from ``.env``, because a unit does not have those of root's shell.
 """
 
+import os
 import re
 import stat
 import sys
@@ -28,6 +29,7 @@ from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec, lab
 from waypost._deploy.on_machine import env_files
 from waypost._deploy.on_machine.digests import digest_of, earlier_digests_of, scripts_of
 from waypost._protocol.native.applications import environment_of, identity_of, short_name
+from waypost._user_files import read_user_file
 from waypost.errors import Invalid, Rejected
 
 _SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -80,14 +82,14 @@ def read_release(
 
     A removal is the deploy of a release without any programs or entries.
     """
-    folder = Path(path).resolve()
+    folder = _resolved(Path(path))
     env_path = folder / env_file_name(environment)
     _check_folder(folder, env_path)
     if environment:
         env_files.require_own(folder, environment)
 
     file = folder / DEFAULT_FILE
-    text = file.read_text("utf-8-sig", "replace")
+    text = read_user_file(file)
     env_variables = read_env_file(env_path, {})
     configuration = _read_application(file, env_variables, is_removal=is_removal)
     configuration = in_environment(configuration, environment)
@@ -239,6 +241,14 @@ def _machines_of(
     return tuple(sorted(set(map(short_name, names))))
 
 
+def _resolved(path: Path) -> Path:
+    """Follow the links in a path, or raise ``Invalid`` if they form a loop."""
+    real = Path(os.path.realpath(path))  # Before Python 3.13, ``resolve`` raises RuntimeError.
+    if real.is_symlink():
+        raise Invalid(f"{path} is a loop of links. Replace the link with a copy.")
+    return real
+
+
 def _check_folder(folder: Path, env_path: Path) -> None:
     """Raise an error unless units can use the folder, and root can trust the files in it."""
     file = folder / DEFAULT_FILE
@@ -258,7 +268,7 @@ def _check_folder(folder: Path, env_path: Path) -> None:
 
     for path in file, env_path:
         is_plain = path.is_file() or path.is_dir() or not path.exists()
-        if not (is_plain and path.resolve().is_relative_to(folder)):
+        if not (is_plain and _resolved(path).is_relative_to(folder)):
             raise Invalid(f"{path} is not a file below {folder}. Replace the link with a copy.")
 
     for path in *folder.parents, folder, file, env_path:

@@ -104,8 +104,8 @@ def _load(text: str) -> ConnectionString:
     file = Path(text[1:])
     try:
         parsed = _parse(read_connection_file(str(file)).strip().removeprefix(_VARIABLE))
-    except (OSError, UnicodeDecodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "not a text file"
+    except OSError as error:
+        why = error.strerror
         fix = "It should contain the connection string printed by 'waypost allow'."
         if text.startswith("@/proc/"):
             fix = (

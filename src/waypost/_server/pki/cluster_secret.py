@@ -17,6 +17,7 @@ from waypost._protocol.access.credentials import (
     secret_text,
     without_misplaced_secret,
 )
+from waypost._user_files import read_user_file
 from waypost.errors import Invalid
 
 _PREFIX: Final = "wps_"
@@ -80,7 +81,7 @@ def read_cluster_secret(file: str | Path) -> ClusterSecret:
         Invalid: The file cannot be read, or the secret is truncated or too easy to guess.
     """
     try:
-        return ClusterSecret(Path(file).read_text("ascii", "replace").strip())
+        return ClusterSecret(read_user_file(file).strip())
     except OSError as error:
         path = without_misplaced_secret(str(file))
         raise Invalid(

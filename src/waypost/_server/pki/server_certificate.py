@@ -26,6 +26,7 @@ from waypost._protocol.access.certificates import (
 )
 from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
 from waypost._server.pki.node_keys import NodeKeys
+from waypost._user_files import read_user_file
 from waypost.errors import Invalid
 
 log = logging.getLogger("waypost.server")
@@ -133,8 +134,8 @@ class UsersFiles:
 
     def newest(self, current: ServedCertificate | None, now_s: float) -> ServedCertificate:  # noqa: ARG002
         try:
-            key = self._key.read_bytes()
-            chain = self._certificate.read_bytes()
+            key = read_user_file(self._key).encode()
+            chain = read_user_file(self._certificate).encode()
         except OSError as error:
             raise Invalid(
                 f"The TLS file {error.filename} cannot be read: {error.strerror}. Check "

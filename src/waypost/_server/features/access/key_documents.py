@@ -10,14 +10,15 @@ import ssl
 import time
 from contextlib import suppress
 from ipaddress import ip_address, ip_network
-from pathlib import Path
 from typing import Any, Final
 from urllib.request import getproxies_environment
 
 import httpx2
 
+from waypost._net.tls import clean_copy
 from waypost._protocol.access.trust_rule_validation import is_safe_url
 from waypost._protocol.access.trust_rules import TrustRule
+from waypost._user_files import read_user_file
 
 FETCH_S: Final = 3.0
 """The timeout for each step of a request to the issuer. Clients do not wait much longer."""
@@ -30,8 +31,7 @@ _REDIRECTS_MAX: Final = 3
 def read_key_set(rule: TrustRule) -> list[Any]:
     """Return the entries of a rule's key set, or raise any exception that describes the failure."""
     if rule.jwks_file:
-        with Path(rule.jwks_file).open("rb") as file:
-            document = _parsed(file.read(DOCUMENT_BYTES_MAX))
+        document = _parsed(read_user_file(rule.jwks_file))
     else:
         context = _tls_context(rule)
         headers = _headers(rule)
@@ -44,7 +44,7 @@ def read_key_set(rule: TrustRule) -> list[Any]:
             raise ValueError(f"{rule.jwks_file or 'the document'} is not a JSON Web Key Set")
 
 
-def _parsed(content: bytes) -> Any:
+def _parsed(content: str | bytes) -> Any:
     """Return a JSON document, or None if it is invalid. The error would quote the content."""
     try:
         return json.loads(content)
@@ -54,7 +54,8 @@ def _parsed(content: bytes) -> Any:
 
 def _tls_context(rule: TrustRule) -> ssl.SSLContext:
     try:
-        context = ssl.create_default_context(cafile=rule.ca_file or None)
+        with clean_copy(rule.ca_file) as authorities:
+            context = ssl.create_default_context(cafile=authorities)
     except OSError as error:  # The error does not name the file.
         raise ValueError(f"{rule.ca_file} cannot be loaded: {error.strerror}") from None
     # Python 3.13 would reject the CA of an older Kubernetes cluster, which lacks X.509 extensions.
@@ -63,7 +64,7 @@ def _tls_context(rule: TrustRule) -> ssl.SSLContext:
 
 
 def _headers(rule: TrustRule) -> dict[str, str]:
-    token = Path(rule.token_file).read_text().strip() if rule.token_file else ""
+    token = read_user_file(rule.token_file).strip() if rule.token_file else ""
     if not (token.isascii() and token.isprintable()):  # The HTTP library's error would quote it.
         raise ValueError(f"{rule.token_file} does not contain a bearer token")
     headers = {"Accept-Encoding": "identity"}

@@ -8,13 +8,13 @@ import contextlib
 import math
 import threading
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port
 from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._user_files import read_user_file
 from waypost.errors import (
     Invalid,
     TimedOut,
@@ -286,4 +286,4 @@ def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
 
 
 def _read_optional(path: str) -> bytes | None:
-    return Path(path).read_bytes() if path else None
+    return read_user_file(path).encode() if path else None
