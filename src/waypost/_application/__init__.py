@@ -2,7 +2,7 @@
 
 A program's table takes three forms:
 
-1. ``files`` reads the TOML into the structs of ``tables``.
+1. ``files`` reads the TOML, with ``toml_parser``, into the structs of ``tables``.
 2. ``programs`` checks a table's constant values, and turns the table into a ``FileProgram``, which
    is the same on every machine.
 3. ``local_programs`` fills in the ``variables`` of one machine, which gives a ``LocalProgram``.
