@@ -21,9 +21,11 @@ _EDITS = (
     (
         "_protocol/native/commands.py",
         "\nclass ActFor(",
-        "class NextEvent(FireEvent, frozen=True, array_like=True, tag=999):\n"
-        f"    SINCE_VERSION = {NEXT_VERSION}\n"
-        "class ActFor(",
+        (
+            "class NextEvent(FireEvent, frozen=True, array_like=True, tag=999):\n"
+            f"    SINCE_VERSION = {NEXT_VERSION}\n"
+            "class ActFor("
+        ),
     ),
     ("_protocol/native/commands.py", "    | ActFor\n", "    | ActFor\n    | NextEvent\n"),
     (
