@@ -65,6 +65,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "interop/libraries/test_clients_under_run.py": (),
     "system/integrations/test_call_settings.py": (),
     "system/integrations/test_scenarios.py": ("test_all_adapters_follow_the_rule",),
+    "system/cli/test_user_files.py": (),
     "system/cli/test_run_token.py": (
         "test_descendant_logs_in_without_a_token_in_its_environment[orphan]",
         "test_gunicorn_worker_of_another_user_logs_in[False]",

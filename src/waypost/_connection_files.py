@@ -14,6 +14,7 @@ Every instrumented process imports this module, so it must stay cheap to import.
 """
 
 import os
+import stat
 import sys
 from collections.abc import MutableMapping
 from contextlib import suppress
@@ -36,6 +37,8 @@ Shell scripts and socket activation assign low descriptors by number, which woul
 
 _private_texts: Final[dict[str, str]] = {}
 """The text of each private file that this process has read, by path. These files never change."""
+_piped_texts: Final[dict[str, str]] = {}
+"""The text of each pipe that this process has read, by path. A second read would find nothing."""
 _texts_read_as_root: Final[dict[str, str]] = {}
 """The latest text of each other file that this process has read as root, by path.
 
@@ -81,6 +84,8 @@ def read_connection_file(path: str) -> str:
     # The cached text also remains available after the descriptor has been closed.
     if path in _private_texts:
         return _private_texts[path]
+    if path in _piped_texts:
+        return _piped_texts[path]
     return _read_by_path(path)
 
 
@@ -96,9 +101,18 @@ def _read_by_path(path: str) -> str:
     creator_pid = _pid_in(path)
     if creator_pid is not None and _links_to_private_file(path, creator_pid):
         _private_texts[path] = text
+    elif _is_pipe(path):
+        _piped_texts[path] = text
     elif hasattr(os, "geteuid") and os.geteuid() == 0:
         _texts_read_as_root[path] = text
     return text
+
+
+def _is_pipe(path: str) -> bool:
+    try:
+        return stat.S_ISFIFO(os.stat(path).st_mode)
+    except OSError:  # The file is being replaced.
+        return False
 
 
 def inherited_descriptor(path: str) -> int | None:
