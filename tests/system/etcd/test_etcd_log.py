@@ -2,6 +2,7 @@
 
 import asyncio
 
+import httpx
 import pytest
 
 from tests.support.etcd import EtcdServer
@@ -323,3 +324,26 @@ async def test_concurrent_barriers_all_complete_in_order(settings: EtcdSettings)
         assert a.recorder.passed == list(range(1, 1001))
         await asyncio.sleep(0)
         assert not a.recorder.refusals
+
+
+async def test_reading_the_log_takes_linear_work(
+    etcd: EtcdServer, settings: EtcdSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The measure is the memory that etcd allocates, which does not depend on the load."""
+
+    def allocated_bytes() -> float:
+        metrics = httpx.get(f"{etcd.endpoint}/metrics", trust_env=False).text
+        return float(metrics.split("\ngo_memstats_alloc_bytes_total ")[1].split()[0])
+
+    monkeypatch.setattr("waypost._server.engine.etcd.log_reader._PAGE", 2)
+    count, size = 200, 50_000
+    async with writer(settings) as a:
+        for n in range(1, count + 1):
+            await a.append(bytes(size), n)
+
+    before = allocated_bytes()
+    async with writer(settings, "b") as b:
+        await b.recorder.wait_for(count)
+
+    # Loading the rest of the log for each page would take 50 times the log's size.
+    assert allocated_bytes() - before < 15 * count * size

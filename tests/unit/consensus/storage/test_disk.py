@@ -278,3 +278,19 @@ def test_acknowledged_writes_survive_sigkill(tmp_path: Path) -> None:
         assert len(boot.entries) >= reported
         wal.close()
         disk.shut()
+
+
+def test_parent_of_each_new_directory_is_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced = dict[Path, list[str]]()
+
+    def record(path: Path) -> None:
+        synced[path] = [child.name for child in path.iterdir()]
+
+    monkeypatch.setattr("waypost._consensus.storage.files.sync_to_disk", record)
+
+    RealDisk(tmp_path / "a/b/data")
+
+    assert synced == {tmp_path: ["a"], tmp_path / "a": ["b"], tmp_path / "a/b": ["data"]}
+    assert (tmp_path / "a/b/data").stat().st_mode & 0o777 == 0o700
