@@ -145,6 +145,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/processes/test_cluster.py": (
         "test_acknowledged_writes_survive_the_loss_of_the_etcd_leader",
     ),
+    "system/etcd/test_renewal.py": ("test_half_written_renewal_keeps_the_previous_files",),
     "system/processes/test_durability.py": (
         "test_kill_under_load_keeps_exactly_the_accepted_writes",
     ),

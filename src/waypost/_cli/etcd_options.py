@@ -1,9 +1,11 @@
 """The options with which ``waypost serve`` and ``waypost cluster init`` connect to etcd."""
 
+from functools import partial
 from typing import Final
 
 import click
 
+from waypost._os.renewable import Renewable
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._user_files import read_user_file
 
@@ -47,7 +49,7 @@ def etcd_settings(
     A cluster member may be given etcd credentials but no endpoints. The member uses those
     credentials if the cluster later switches to the etcd engine.
     """
-    lines = read_user_file(etcd_password_file).splitlines() if etcd_password_file else []
+    password = Renewable([etcd_password_file], partial(_read_password, etcd_password_file))
     return EtcdSettings(
         endpoints=tuple(etcd.split(",")) if etcd else (),
         prefix=etcd_prefix,
@@ -55,5 +57,11 @@ def etcd_settings(
         cert=etcd_cert or "",
         key=etcd_key or "",
         user=etcd_user or "",
-        password=lines[0] if lines else "",
+        password=password.current(),
+        renewed_password=password.current,
     )
+
+
+def _read_password(file: str | None) -> str:
+    lines = read_user_file(file).splitlines() if file else []
+    return lines[0] if lines else ""

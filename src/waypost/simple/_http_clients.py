@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Mapping
-from functools import partial
+from functools import cache, partial
 from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -60,7 +60,7 @@ class HttpClients:
 
             client = httpx2.Client(
                 cookies=cookies,
-                verify=DeferredContext(httpx2.create_ssl_context),
+                verify=DeferredContext(cache(httpx2.create_ssl_context)),
                 mounts={"http://": _mutual_tls_transport(context, keep_alive=keep_alive)},
                 trust_env=False,
                 event_hooks={"request": [_clear_tls_name_of_redirect]},
@@ -101,7 +101,7 @@ class HttpClients:
 
         with self._lock:
             if self._clients is None:
-                context = DeferredContext(httpx2.create_ssl_context)
+                context = DeferredContext(cache(httpx2.create_ssl_context))
                 make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
                 hooks = {"request": [_clear_tls_name_of_redirect]}
                 no_reuse = httpx2.Limits(max_keepalive_connections=0)

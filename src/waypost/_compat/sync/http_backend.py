@@ -11,8 +11,11 @@ import httpx2
 
 from waypost._compat.sync.backend import TIMEOUT_S, SingleWrites, for_each
 from waypost._compat.sync.entries import BackendEntry
+from waypost._compat.sync.location import Location
 from waypost._net.host_names import lookup_allowance_s
+from waypost._os.renewable import Renewable
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
+from waypost.integrations.httpx._deferred_context import DeferredContext
 
 POLL_S: Final = 0.5
 """The minimum pause between polls.
@@ -43,13 +46,18 @@ class HttpBackend(SingleWrites):
     _http: httpx2.AsyncClient
     headers: dict[str, str]
 
+    def __init__(self, location: Location) -> None:
+        super().__init__(location)
+        # A watch can outlive a certificate, while each write may need a new connection.
+        files = map(location.options.get, ("ca", "cert", "key"))
+        self._tls = DeferredContext(Renewable(files, location.tls_context).current)
+
     @abstractmethod
     async def watch(self) -> None:
         """Keep ``services`` up to date. ``follow`` calls this after creating the HTTP client."""
 
     async def follow(self) -> None:
         self.headers = {"Accept": "application/json"}
-        self._tls = self.location.tls_context()
         urls = self.location.urls
         url = httpx2.URL(urls[self.attempts % len(urls)] + (self.location.path or self.root))
         async with httpx2.AsyncClient(

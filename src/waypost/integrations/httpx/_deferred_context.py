@@ -1,4 +1,4 @@
-"""An SSL context that loads the trusted certificates when the first TLS connection needs them.
+"""An SSL context that loads the trusted certificates only when a TLS connection needs them.
 
 httpx loads them whenever it creates a transport. That takes longer than importing Waypost, and many
 processes only call instances that don't use TLS.
@@ -11,7 +11,9 @@ from typing import Any, Self
 
 
 class DeferredContext(ssl.SSLContext):
-    """Passes the three calls that httpcore makes to the context that ``create`` returns.
+    """Passes the three calls that httpcore makes to the context that ``provide`` returns.
+
+    ``provide`` is called for each new connection, so it should cache its result.
 
     This object itself trusts no certificate, so a handshake that bypassed these methods would fail.
     """
@@ -19,9 +21,8 @@ class DeferredContext(ssl.SSLContext):
     def __new__(cls, *_args: Any, **_kwargs: Any) -> Self:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
-    def __init__(self, create: Callable[[], ssl.SSLContext]) -> None:
-        self._create = create
-        self._context: ssl.SSLContext | None = None
+    def __init__(self, provide: Callable[[], ssl.SSLContext]) -> None:
+        self._provide = provide
         self._protocols: list[str] = []
         self._lock = threading.Lock()
 
@@ -38,7 +39,6 @@ class DeferredContext(ssl.SSLContext):
 
     def _loaded(self) -> ssl.SSLContext:
         with self._lock:
-            if self._context is None:
-                self._context = self._create()
-            self._context.set_alpn_protocols(self._protocols)
-            return self._context
+            context = self._provide()
+            context.set_alpn_protocols(self._protocols)
+            return context

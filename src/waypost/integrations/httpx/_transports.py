@@ -178,7 +178,7 @@ def _shared_ssl_context(module: Any, options: TransportOptions) -> Any:
     create = partial(module.create_ssl_context, **tls_options)
     is_default = options.get("verify", True) is True and not options.get("cert")
     # Load the caller's own files now, so that the constructor reports a wrong path.
-    return DeferredContext(create) if is_default else create()
+    return DeferredContext(cache(create)) if is_default else create()
 
 
 @cache

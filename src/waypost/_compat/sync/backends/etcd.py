@@ -48,10 +48,16 @@ class EtcdBackend(SingleWrites):
         urls = self.location.urls
         user, password = self.location.login()
         first = self.attempts % len(urls)  # Each failed attempt moves on to the next server.
-        files = {name: self.location.options.get(name, "") for name in ("ca", "cert", "key")}
+        options = self.location.options
         self._client = EtcdClient(
             EtcdSettings(
-                endpoints=urls[first:] + urls[:first], user=user, password=password, **files
+                endpoints=urls[first:] + urls[:first],
+                user=user,
+                password=password,
+                renewed_password=lambda: self.location.login()[1],
+                ca=options.get("ca", ""),
+                cert=options.get("cert", ""),
+                key=options.get("key", ""),
             )
         )
 

@@ -19,7 +19,7 @@ Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 
 import asyncio
 import ipaddress
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -43,6 +43,7 @@ from waypost._compat.sync.entries import (
 )
 from waypost._compat.sync.kubernetes_ports import DNS_LABEL, main_port_names, with_valid_names
 from waypost._compat.sync.location import Location
+from waypost._compat.sync.steps import SyncStep
 from waypost.errors import Invalid, Rejected
 from waypost.model import NO_PORT, Health, Instance
 
@@ -82,6 +83,8 @@ class KubernetesBackend(SingleWrites):
         self._port_name = location.options.get("port", "")
         self._prefix = "" if location.options.get("flat") == "true" else f"{self._namespace}/"
         self._client: AsyncClient
+        self._next_list: asyncio.Timeout | None = None
+        """The timeout that ends the current watch, if there is one."""
 
     def _config(self) -> KubeConfig:
         addresses = self.location.addresses
@@ -123,8 +126,12 @@ class KubernetesBackend(SingleWrites):
         self.show_all(entry for group in entries.values() for entry in group)
 
         with suppress(TimeoutError):
-            async with asyncio.timeout(LIST_EVERY_S):
-                await self._watch(slices, entries, listing.resourceVersion)
+            async with asyncio.timeout(LIST_EVERY_S) as timeout:
+                self._next_list = timeout
+                try:
+                    await self._watch(slices, entries, listing.resourceVersion)
+                finally:
+                    self._next_list = None
 
     async def _watch(
         self,
@@ -262,6 +269,20 @@ class KubernetesBackend(SingleWrites):
     def stored(self, copy: BackendEntry) -> BackendEntry:
         """Return the entry that the sync would read back after writing ``copy``."""
         return self._copies_in(self._slice_of(copy))[0]
+
+    async def write(self, steps: Sequence[SyncStep]) -> list[str]:
+        try:
+            return await super().write(steps)
+        except ExceptionGroup as errors:
+            # A watch outlives its credentials. End it, so that the next list is refused as well,
+            # and ``follow`` starts again with the renewed files.
+            is_refused = any(
+                isinstance(error, ApiError) and error.status.code == 401
+                for error in errors.exceptions
+            )
+            if is_refused and self._next_list is not None and not self._next_list.expired():
+                self._next_list.reschedule(0)
+            raise
 
     async def put(self, copy: BackendEntry) -> None:
         with _refusals():

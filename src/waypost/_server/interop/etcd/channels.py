@@ -6,13 +6,17 @@ grpcio is an optional dependency, so this module imports it only inside function
 import asyncio
 import contextlib
 import math
+import ssl
 import threading
 from collections.abc import AsyncGenerator, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port
+from waypost._net.tls import load_chain
+from waypost._os.renewable import Renewable
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._user_files import read_user_file
 from waypost.errors import (
@@ -109,7 +113,10 @@ class Channels:
                 "No etcd endpoint is configured. Specify at least one, as http://host:port.",
                 field="etcd",
             )
-        self._credentials = _credentials(settings)
+        files = settings.ca, settings.cert, settings.key
+        self._credentials = Renewable(files, partial(_credentials, settings))
+        if any(target.is_secure for target in self._targets):
+            self._credentials.current()  # Report unusable files now.
         self._open: dict[int, grpc.Channel] = {}
         self._timeout = _AdaptiveTimeout()
         self.current = 0
@@ -184,7 +191,7 @@ class Channels:
         if index not in self._open:  # Another task may have opened it during the lookup.
             options = (*_OPTIONS, ("grpc.default_authority", join_host_port(host, port)))
             self._open[index] = (
-                grpc.secure_channel(target, self._credentials, options)
+                grpc.secure_channel(target, self._credentials.current(), options)
                 if is_secure
                 else grpc.insecure_channel(target, options)
             )
@@ -194,7 +201,8 @@ class Channels:
         """Switch to the next endpoint, and abort all calls to the failed endpoint.
 
         If the calls were not aborted, a watch on an unresponsive endpoint would hang for 15 s,
-        until the keepalive timeout.
+        until the keepalive timeout. gRPC would also reconnect with the certificate that the
+        channel was opened with, which may have expired.
         """
         if self.current == index:
             self.current = (index + 1) % len(self._targets)
@@ -279,6 +287,27 @@ def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
     except OSError as error:
         raise Invalid(
             f"Cannot read the etcd TLS file {error.filename}: {error}", field="etcd"
+        ) from None
+
+    # gRPC accepts any bytes and only fails to connect, so it cannot detect a half-written renewal.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_ciphers("DEFAULT:@SECLEVEL=0")  # Leave the strength of the keys to gRPC and etcd.
+    try:
+        if ca is not None:
+            context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
+    except (ssl.SSLError, ValueError):
+        raise Invalid(
+            f"{settings.ca} is empty or damaged. Use a file with CA certificates in PEM format.",
+            field="etcd",
+        ) from None
+    try:
+        if cert is not None and key is not None:
+            load_chain(context, key, cert)
+    except ssl.SSLError:
+        raise Invalid(
+            f"{settings.cert} and {settings.key} are damaged or do not belong together. Use a "
+            "certificate and its unencrypted private key in PEM format.",
+            field="etcd",
         ) from None
     import grpc
 

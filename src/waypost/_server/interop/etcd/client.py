@@ -254,6 +254,8 @@ class _Authenticator:
     def __init__(self, settings: EtcdSettings, channels: Channels) -> None:
         self._settings = settings
         self._channels = channels
+        self._password = settings.password
+        """The password that etcd last accepted, or the one from the start."""
         self.token = ""
         """The token from the latest login, or "" if there is none or it has been discarded."""
         self._login: asyncio.Task[str] | None = None
@@ -286,7 +288,6 @@ class _Authenticator:
     async def _log_in(self) -> str:
         """Obtain a new token, after a backoff that grows with ``_recent_logins``."""
         loop = asyncio.get_running_loop()
-        settings = self._settings
         logged_in_s = self._logged_in_s
         has_token_lasted = logged_in_s is not None and loop.time() - logged_in_s > _TOKEN_LASTS_S
         if has_token_lasted:
@@ -295,8 +296,12 @@ class _Authenticator:
         await asyncio.sleep(LOGIN.wait_ms(self._recent_logins, random()) / 1000)
 
         index = self._channels.current
-        request = rpc.authenticate_request(settings.user, settings.password)
-        call, response = await self._channels.call(index, rpc.AUTHENTICATE, request, "")
+        password = self._newest_password()
+        call, response = await self._authenticate(index, password)
+        # The file may be half written, or may have been changed before the password in etcd.
+        if call.code().name in _CREDENTIAL_CODES and password != self._password:
+            password = self._password
+            call, response = await self._authenticate(index, password)
 
         # An unreachable endpoint has done no work, so the next endpoint can be tried immediately.
         if call.code().name != "UNAVAILABLE":
@@ -305,8 +310,20 @@ class _Authenticator:
             raise _translate_error(call, self._channels, index)
 
         self.token = rpc.parse_token(response)
+        self._password = password
         self._logged_in_s = loop.time()
         return self.token
+
+    def _newest_password(self) -> str:
+        """Return the password from its file, or the previous one while the file has none."""
+        if self._settings.renewed_password is not None:
+            with contextlib.suppress(OSError, Invalid):
+                return self._settings.renewed_password() or self._password
+        return self._password
+
+    async def _authenticate(self, index: int, password: str) -> "tuple[grpc.Call, bytes]":
+        request = rpc.authenticate_request(self._settings.user, password)
+        return await self._channels.call(index, rpc.AUTHENTICATE, request, "")
 
     def discard_if_refused(self, call: "grpc.Call", token: str) -> bool:
         """Discard the auth token if etcd has rejected it, and return True in that case.

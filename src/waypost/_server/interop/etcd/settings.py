@@ -1,5 +1,7 @@
 """Connection settings for an external etcd cluster."""
 
+from collections.abc import Callable
+
 import msgspec
 
 from waypost.errors import repr_without
@@ -22,5 +24,8 @@ class EtcdSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The path of the private key for ``cert``, the client certificate for mutual TLS."""
     user: str = ""
     password: str = ""
+    """The password at the start."""
+    renewed_password: Callable[[], str] | None = None
+    """Returns the password that its file has now. It may raise ``OSError`` or ``Invalid``."""
 
-    __repr__ = repr_without("password")
+    __repr__ = repr_without("password", "renewed_password")
