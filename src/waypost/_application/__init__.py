@@ -7,6 +7,7 @@ A program's table takes three forms:
    is the same on every machine.
 3. ``local_programs`` fills in the ``variables`` of one machine, which gives a ``LocalProgram``.
    ``scope`` holds those variables, and ``local_upstreams`` expands the upstreams with them.
+   ``env_file`` reads a user's ``.env``, and ``saved_variables`` the copy that a deploy saves.
 
 ``options`` declares the options that a table shares with ``waypost run``, and validates them.
 ``value_types`` and ``upstreams`` have the syntax of the values.

@@ -5,7 +5,9 @@ from contextlib import suppress
 from typing import Self
 
 from waypost._application import variables
+from waypost._application.env_file import read_env_file
 from waypost._application.programs import FileProgram
+from waypost._application.saved_variables import is_saved, read_saved
 from waypost._application.variables import Environment
 from waypost.errors import Invalid
 
@@ -38,8 +40,12 @@ class Scope:
     def load(cls, program: FileProgram, environment: Environment, names: Collection[str]) -> Self:
         """Create a scope, and take those of the ``names`` from ``.env`` that are not set."""
         missing = {name for name in names if name not in environment}
-        in_file = variables.read_env_file(program.env_file, environment) if missing else {}
-        from_env_file = {name: value for name, value in in_file.items() if name in missing}
+        if not missing:
+            return cls(program, {}, environment)
+
+        read = read_saved if is_saved(program.env_file) else read_env_file
+        in_file = read(program.env_file, environment)
+        from_env_file = {name: in_file[name] for name in in_file if name in missing}
         return cls(program, from_env_file, environment)
 
     def adding(self, more: Environment) -> "Scope":

@@ -1,17 +1,13 @@
-"""The variables in a program's table, and the ``.env`` file that may provide them.
+"""The variables in a program's table.
 
 The syntax is the part of the POSIX shell's that Compose also has: ``$NAME``, ``${NAME}``,
 ``${NAME:-DEFAULT}`` and ``$$``. The errors of this module show no value, as it may be a secret.
 """
 
-import io
 import re
 from collections.abc import Iterator, Mapping
-from pathlib import Path
 from typing import Final
 
-from waypost._client.settings.extras import require_dotenv
-from waypost._net.os_errors import failure_reason
 from waypost.errors import Invalid
 
 Environment = Mapping[str, str]
@@ -92,61 +88,3 @@ def with_defaults(text: str, placeholder: str) -> str:
 
 def _default_of(match: re.Match[str]) -> str:
     return (match["rest"] or "").removeprefix(":-")
-
-
-def read_env_file(file: Path, environment: Environment) -> dict[str, str]:
-    """Return the variables in a ``.env`` file, if there is one.
-
-    Args:
-        file: The path of the file.
-        environment: The variables that the values may use. They win over the file's own.
-
-    Raises:
-        Invalid: The file cannot be read.
-    """
-    if not file.exists() or file.is_dir():  # A virtual environment can have the name too.
-        return {}
-
-    require_dotenv(file)
-    # The library's functions for a whole file read os.environ, and skip an invalid line.
-    from dotenv.parser import parse_stream
-    from dotenv.variables import parse_variables
-
-    values = dict[str, str]()
-    for binding in parse_stream(io.StringIO(_text_of(file))):
-        if binding.error:
-            source = binding.original.string
-            leading_space = source.removesuffix(source.lstrip())
-            line = binding.original.line + leading_space.count("\n")
-            raise Invalid(
-                f"{file}: Line {line} is invalid. Write NAME=value, and close the quotes."
-            )
-
-        if binding.key is None:
-            continue
-        if binding.value is None:
-            values.pop(binding.key, None)
-            continue
-
-        known = {**values, **environment}
-        parts = parse_variables(binding.value)
-        values[binding.key] = "".join(part.resolve(known) for part in parts)
-    return values
-
-
-def _text_of(file: Path) -> str:
-    try:
-        return file.read_text("utf-8-sig")
-    except OSError as error:
-        raise Invalid(f"Cannot read {file} ({failure_reason(error)}). Check its mode.") from None
-    except UnicodeError:
-        raise Invalid(f"{file} is not UTF-8. Convert it.") from None
-
-
-def env_file_text(values: Environment) -> str:
-    """Return the contents of a ``.env`` file from which ``read_env_file`` reads the same values."""
-    lines = list[str]()
-    for name, value in values.items():
-        escaped = re.sub(r"[\\']", r"\\\g<0>", value)
-        lines.append(f"{name}='{escaped}'\n")
-    return "".join(lines)

@@ -166,7 +166,7 @@ def test_variables_of_this_process_are_ignored(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.slow
 def test_environment_wins_over_the_env_file() -> None:
-    Path(".env").write_text("A=file\nexport B='${A} and file' # A comment.\nUNSET=unnamed\n")
+    Path(".env").write_text('A=file\nexport B="${A} and file" # A comment.\nUNSET=unnamed\n')
 
     program = _local('version = "$A, $B"', A="shell")
 

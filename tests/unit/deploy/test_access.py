@@ -6,7 +6,8 @@ import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import service, timer
-from waypost._application.variables import read_env_file
+from waypost._application.env_file import read_env_file
+from waypost._application.saved_variables import read_saved
 from waypost.errors import Denied, Rejected
 
 
@@ -116,6 +117,7 @@ def test_private_files_have_narrow_permissions(fleet: Fleet) -> None:
         "api@r1.json": (0o644, None),
         "api@r1.toml": (0o640, "shop-api"),
         "api@r1.env": (0o640, "shop-api"),
+        "api@r1.grammar": (0o600, None),
         "shop-api@r1-1.service": (0o644, None),
         "shop-api.target": (0o644, None),
     }
@@ -127,13 +129,13 @@ def test_private_files_have_narrow_permissions(fleet: Fleet) -> None:
 
 def test_secrets_reach_only_their_program(fleet: Fleet) -> None:
     text = service("api", "m2", **{"env.A": "$A"}) + service("web", "m2")
-    folder = fleet.release("r1", text, env="A=\"hunter2 'a' \\\\ $b\\n#\\\\\"\nOTHER=1")
+    folder = fleet.release("r1", text, env="A=\"hunter2 'a' \\\\ \\${b}\\n#\\\\\"\nOTHER=1")
     secret = read_env_file(folder / ".env", {})["A"]
     assert secret.startswith("hunter2")
 
     assert fleet.deploy("r1")
 
-    saved = {path.name[:3]: read_env_file(path, {}) for path in fleet.m2.private.glob("*.env")}
+    saved = {path.name[:3]: read_saved(path, {}) for path in fleet.m2.private.glob("*.env")}
     assert saved == {"api": {"A": secret}, "web": {}}
     assert "hunter2" not in "".join(fleet.m2.loaded.values())
     assert "key" not in fleet.m2.files

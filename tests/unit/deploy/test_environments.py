@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import database, service, timer
-from waypost._application.variables import read_env_file
+from waypost._application.saved_variables import read_saved
 from waypost._deploy.units import mark_in
 from waypost.errors import Denied, Invalid
 
@@ -44,7 +44,7 @@ def test_program_sees_its_own_variables_in_every_file(
     assert fleet.deploy("r1", namespace=namespace)
 
     (saved,) = fleet.m1.root.rglob("api@*.env")
-    assert read_env_file(saved, {}) == {"URL": value}
+    assert read_saved(saved, {}) == {"URL": value}
     mounts = fleet.m1.values("shop*-api@*", "BindReadOnlyPaths")
     for name in ".env", ".env.staging":
         assert fleet.plain(f"{saved}:{folder / name}") in mounts

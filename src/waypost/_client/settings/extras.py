@@ -44,15 +44,6 @@ def require_proxy() -> None:
         )
 
 
-def require_dotenv(file: object) -> None:
-    """Raise ``Rejected`` if the ``.env`` file at a path cannot be read here."""
-    if not find_spec("dotenv"):
-        raise Rejected(
-            f"Reading {file} requires python-dotenv. Run pip install './waypost[proxy]', where "
-            "./waypost is your clone of the repository."
-        )
-
-
 def not_bundled(module: str) -> str:
     """Return the error message for a module that is missing from a PyInstaller bundle."""
     return f"This bundle lacks {module}. Run PyInstaller again with --hidden-import {module}."

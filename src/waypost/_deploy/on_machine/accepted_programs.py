@@ -21,7 +21,7 @@ from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
-from waypost._deploy.on_machine import migration, mounts
+from waypost._deploy.on_machine import migration, mounts, reread_values
 from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder
@@ -129,6 +129,8 @@ class AcceptedPrograms:
         unit_names = units.replica_names(
             self._files.account(name), accepted.version, accepted.replicas
         )
+
+        reread_values.mark(self._state, name, accepted.version)
 
         has_format_1 = not accepted.build
         if has_format_1:

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion, Beginning, Inheritance, LocalSpec
-from waypost._deploy.on_machine import conflicts, env_files, migration, neighbors
+from waypost._deploy.on_machine import conflicts, env_files, migration, neighbors, reread_values
 from waypost._deploy.on_machine.accepted_programs import AcceptedPrograms
 from waypost._deploy.on_machine.leftovers import Leftovers
 from waypost._deploy.on_machine.locks import machine_lock
@@ -92,9 +92,10 @@ class Installation:
     # Before the first change
 
     def check(self) -> None:
-        """Raise an error if a program would take a name or a port that is not its own."""
+        """Raise an error if a program would take another's name or port, or lose a secret."""
         conflicts.check_programs(self._release, self.files)
         self._volumes.check()
+        reread_values.check(self._release, self.files, self.state)
 
     def inheritance(self) -> Inheritance:
         """Return what this machine remembers of the deploys that wrote no record."""

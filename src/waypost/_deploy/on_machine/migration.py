@@ -18,8 +18,9 @@ from pathlib import Path
 import msgspec
 
 from waypost._application.local_programs import LocalProgram
+from waypost._application.saved_variables import read_saved
 from waypost._application.toml_parser import parse_toml
-from waypost._application.variables import expanded, read_env_file
+from waypost._application.variables import expanded
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion, Inheritance, job_key_of, label_in, label_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
@@ -129,7 +130,7 @@ def _job_keys(
     """Return the keys for which a one-time job has certainly succeeded."""
     document = parse_toml(state.saved_file(name, latest.version, "toml").read_text("utf-8"))
     tables = {identity_of(written): table for written, table in document["jobs"].items()}
-    variables = read_env_file(state.saved_file(name, latest.version, "env"), {})
+    variables = read_saved(state.saved_file(name, latest.version, "env"), {})
 
     if pinned := expanded(tables[name].get("version", ""), variables):
         return (job_key_of(pinned, latest.folder),)

@@ -13,11 +13,11 @@ from waypost._application import program_checks
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.local_programs import LocalProgram
 from waypost._application.private_ports import PROXY_PORTS_VARIABLE
-from waypost._application.variables import env_file_text
+from waypost._application.saved_variables import saved_text
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
-from waypost._deploy.on_machine import env_files, neighbors
+from waypost._deploy.on_machine import env_files, neighbors, reread_values
 from waypost._deploy.on_machine.survey import ReleaseFolder, variables_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.volumes import Volumes
@@ -48,11 +48,12 @@ class ReplicaSettings:
     def save_files(self, name: str, version: str) -> None:
         """Copy the definition of a version, so that no edit takes effect without a deploy."""
         account = self._files.account(name)
-        env_text = env_file_text(self._release.programs[name].from_env_file)
+        env_text = saved_text(self._release.programs[name].from_env_file)
         host.write_file(
             self._state.saved_file(name, version, "toml"), self._release.text, 0o640, account
         )
         host.write_file(self._state.saved_file(name, version, "env"), env_text, 0o640, account)
+        reread_values.mark(self._state, name, version)
 
     def write_permanent_unit(self, unit: str, spec: UnitSpec) -> None:
         """Write the unit of an accepted replica, and its timer if it has a schedule."""

@@ -19,11 +19,12 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from waypost._application import order, program_checks
+from waypost._application.env_file import read_env_file
 from waypost._application.environments import in_environment, refuse_production_upstreams
 from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram
-from waypost._application.variables import Environment, env_file_name, expanded, read_env_file
+from waypost._application.variables import Environment, env_file_name, expanded
 from waypost._deploy import systemd_host, units
 from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec, label_of
 from waypost._deploy.on_machine import env_files
@@ -51,7 +52,7 @@ class ReleaseFolder(NamedTuple):
     """The name under which each program is declared."""
     programs: dict[str, LocalProgram]
     """The programs that the file places on this machine."""
-    env_variables: dict[str, str]
+    env_variables: Environment
     """All variables in ``.env``, or in the file of the environment."""
 
     @property
@@ -123,9 +124,7 @@ def read_release(
     )
 
 
-def _read_application(
-    file: Path, env_variables: dict[str, str], *, is_removal: bool
-) -> Configuration:
+def _read_application(file: Path, env_variables: Environment, *, is_removal: bool) -> Configuration:
     """Read services.toml, which must name its application and have a program to deploy."""
     configuration = read_configuration(file, "", env_variables)
     if configuration.source == str(file.resolve()):  # The path is the default source.

@@ -117,3 +117,33 @@ def test_upgrade_changes_no_version_and_repeats_no_job(commit: str, tmp_path: Pa
         poll_until(lambda: starts(m1)["db"] == 2 and healthy_programs(m1) == {"api", "db"})
         assert starts(m1) == {"db": 2, "migrate": 3, "seed": 1}
         assert build_of_database(m1) == PYTHON
+
+
+@pytest.mark.parametrize("commit", releases.RELEASES, ids=releases.short)
+def test_upgrade_changes_no_secret(commit: str, tmp_path: Path) -> None:
+    file = """
+source = "shop"
+[jobs.show]
+command = ["sh", "-c", "printenv A >$HOME/got"]
+env = { A = "$A" }
+"""
+    lines = {"r1": r'''A="it's\$1"''', "r2": r'''A="it's\\\$1"''', "r3": r"A='${x}\\'"}
+
+    with booted(tmp_path, ["m1"]) as (m1,):
+        for name, line in lines.items():
+            m1.write(f"/srv/shop/{name}/services.toml", file)
+            m1.write(f"/srv/shop/{name}/.env", line, 0o600)
+
+        install_release(m1, commit)
+        use_build(m1, _OLD_PYTHON, f"--host {m1.address}")
+        m1.run("waypost deploy /srv/shop/r1")
+        in_use = m1.run("cat /var/cache/shop-show/got")
+        assert in_use == r"it's\$1"
+
+        use_build(m1, PYTHON)
+        assert "another value for A" in m1.attempt("waypost deploy /srv/shop/r1").err
+        m1.run("waypost deploy /srv/shop/r2")
+        assert m1.run("cat /var/cache/shop-show/got") == in_use
+
+        m1.run("waypost deploy /srv/shop/r3")
+        assert m1.run("cat /var/cache/shop-show/got") == r"${x}\\"
