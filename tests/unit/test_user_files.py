@@ -1,5 +1,7 @@
 """Tests for the reader of users' text files, and for the modules that depend on it."""
 
+# pyright: reportPrivateUsage=false
+
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -70,15 +72,15 @@ def test_inline_table_may_have_several_lines() -> None:
     assert parse_toml(text) == {"env": {"A": "1", "B": "2"}}
 
 
-@pytest.mark.parametrize(
-    "nested",
-    [
-        lambda depth: ".".join(["a"] * depth) + " = 1.5",
-        lambda depth: "[" + " . ".join(['"a,="'] * depth) + "]",
-        lambda depth: "a = " + "[" * depth + "]" * depth,
-        lambda depth: "a = " + "{a = " * depth + "1" + "}" * depth,
-    ],
-)
+NESTED: dict[str, Callable[[int], str]] = {
+    "key": lambda depth: ".".join(["a"] * depth) + " = 1.5",
+    "header": lambda depth: "[" + " . ".join(['"a,="'] * depth) + "]",
+    "array": lambda depth: "a = " + "[" * depth + "]" * depth,
+    "table": lambda depth: "a = " + "{a = " * depth + "1" + "}" * depth,
+}
+
+
+@pytest.mark.parametrize("nested", NESTED.values(), ids=NESTED)
 def test_nesting_limit_is_exact(nested: Callable[[int], str]) -> None:
     assert parse_toml(nested(NESTING_MAX))
     with pytest.raises(ValueError, match=f"more than {NESTING_MAX}"):
