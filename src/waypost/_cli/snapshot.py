@@ -166,7 +166,7 @@ def restore(
 ) -> int:
     """Create a data directory from the snapshot in FILE.
 
-    The result is a new single-node cluster that continues from the snapshot's revision. It has a
+    The result is a new single-node cluster whose revisions are higher than any before. It has a
     new identity, so nodes of the original cluster cannot connect to it. Start it with 'waypost
     serve', then add more nodes. If this machine took part in deploys after the snapshot, the
     records of those applications are brought up to date.

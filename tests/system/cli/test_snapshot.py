@@ -79,7 +79,7 @@ def test_restored_snapshot_starts_a_new_cluster(cli: Cli, saved: Path, tmp_path:
     with cli.serve("--data-dir", str(data), "--name", "b") as node:
         status = cli.run("status", server=node.address).json
         assert (status["instances"], status["cluster"]) == (3, restored.json["cluster"])
-        assert status["revision"] > before["contents"]["revision"]  # The restore is a write.
+        assert status["revision"] > before["contents"]["revision"] + 1_000_000
         fill(node, 4)
         after = cli.run("status", server=node.address).json
         assert (after["instances"], after["revision"] > status["revision"]) == (4, True)

@@ -13,8 +13,6 @@ from tests.support.waiting import wait_until
 from tests.system.etcd.logs import writer
 from tests.system.etcd.nodes import diskless
 from waypost._server.engine.etcd import log
-from waypost._server.engine.etcd.registry_setup import find_epoch
-from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost.errors import CorruptData, TimedOut, Unavailable
@@ -142,9 +140,7 @@ async def test_replaced_etcd_is_refused(server: EtcdServer, tmp_path: Path) -> N
         assert "replaced or restored" in str(a.recorder.end)
 
 
-async def test_restored_etcd_is_refused_until_the_loss_is_accepted(
-    server: EtcdServer, tmp_path: Path
-) -> None:
+async def test_restored_etcd_with_another_id_is_refused(server: EtcdServer, tmp_path: Path) -> None:
     settings = _settings(server)
     async with writer(settings) as a:
         await a.append(b"1", 1)
@@ -156,11 +152,6 @@ async def test_restored_etcd_is_refused_until_the_loss_is_accepted(
     with pytest.raises(CorruptData, match="accept-data-loss"):
         async with writer(settings):
             pass
-    client = EtcdClient(settings)
-    await find_epoch(client, settings.prefix, may_create=True, accept_restored=True)
-    client.close()
-    async with writer(settings) as a:
-        assert a.recorder.payloads == [b"1"]
 
 
 async def test_prefix_of_another_program_is_refused(server: EtcdServer) -> None:

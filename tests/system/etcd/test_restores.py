@@ -14,13 +14,14 @@ from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.engine.etcd.recovery import accept_restore
 from waypost._server.engine.etcd.registry_setup import create_registry, init_registry
 from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.interop.etcd import channels as etcd_channels
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost.errors import CorruptData, Invalid
+from waypost.errors import CorruptData, Invalid, WaypostError
 from waypost.model import Instance
 
 
@@ -58,6 +59,38 @@ async def test_newly_started_diskless_node_detects_a_restore(
     async with diskless(settings) as a:
         assert set(a.local()) == {"o-0", "o-1"}
         assert len(ids | {a.node.cluster}) == 3
+
+
+async def test_backup_that_is_restored_twice_reuses_no_revision(
+    server: EtcdServer, tmp_path: Path
+) -> None:
+    settings = settings_of(server)
+    async with diskless(settings) as a:
+        await a.add(1)
+        server.ctl("snapshot", "save", str(tmp_path / "backup"))
+        seen = max([await a.add(number) for number in range(2, 9)])
+
+    for token in ("first", "second"):  # Each token gives etcd another cluster id.
+        option = f"--initial-cluster-token={token}"
+        await asyncio.to_thread(server.restore, tmp_path / "backup", option)
+        async with diskless(settings, accept_data_loss=True) as a:
+            assert set(a.local()) == {"o-1"}
+            assert (a.node.catalog.service_revision("orders") or 0) > seen
+            seen = await a.add(2)
+
+
+async def test_running_node_acknowledges_no_write_after_an_accepted_loss(
+    settings: EtcdSettings,
+) -> None:
+    async with diskless(settings) as a:
+        await a.add(1)
+        with closing(EtcdClient(settings)) as client:
+            await accept_restore(client, settings.prefix, "b")
+        with pytest.raises(WaypostError):
+            await a.add(2)
+
+    async with diskless(settings, "b") as b:
+        assert set(b.local()) == {"o-1"}
 
 
 async def test_instances_are_unconfirmed_after_an_accepted_restore(

@@ -21,6 +21,7 @@ from waypost._protocol.native.commands import (
     PutKey,
     ReadKey,
 )
+from waypost._protocol.versions import V2
 from waypost._server.catalog.lock_sessions import unknown_lock_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
@@ -152,7 +153,7 @@ class Draft:
             if lock_sessions.is_held_back(key, self._catalog.now_ms):  # The lock delay runs.
                 return Miss("delayed")
             holder = command.acquire
-            lock_index += 1
+            lock_index = (lock_index or self._lock_index_floor()) + 1
         if command.release:
             if holder != command.release:
                 return Miss("not-held", holder)
@@ -166,6 +167,14 @@ class Draft:
             self._changed[key] = pair
             self._steps.append(pair)
         return pair
+
+    def _lock_index_floor(self) -> int:
+        """Return the number above which a key's first lock counts.
+
+        After a restore, clients may hold the fencing tokens of locks that the backup lacks.
+        """
+        catalog = self._catalog
+        return catalog.revision if catalog.restored_as and catalog.version >= V2 else 0
 
     def _drop(self, command: DropKey) -> list[Pair] | Miss:
         if command.is_prefix:

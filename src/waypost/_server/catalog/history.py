@@ -162,6 +162,12 @@ class History:
         self.floor_ms = max(self.floor_ms, at_ms)
         self.revision = max(self.revision, revision)
 
+    def skip_to(self, revision: Revision) -> None:
+        """Record that changes up to a later revision were lost. The earlier ones stay listed."""
+        if self.latest:
+            self._close_block()  # A snapshot can have uncompressed entries only above its floor.
+        self.begin_after(revision, self.floor_ms)
+
     def add(self, entry: EntryChanges, services: dict[ServiceName, None]) -> None:
         """Append the changes of the next log entry. ``services`` lists the affected services."""
         assert entry.revision > self.revision

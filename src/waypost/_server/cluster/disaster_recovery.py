@@ -10,26 +10,38 @@ the leader that wrote an entry. A *lineage* is a random id that tells unrelated 
 
 A *forced epoch* is then written to the directories of the survivors that have exactly this log, and
 they become its members. The epoch has a higher number than all earlier ones and a new lineage, so
-messages and nodes from the old cluster are never accepted by the new one.
+messages and nodes from the old cluster are never accepted by the new one. It starts from a snapshot
+of that log's state at an unused revision, because clients may have seen later entries.
 
 Recovery can lose acknowledged writes that no survivor has, and can keep writes that were never
 acknowledged. The survivors cannot detect either case, so an operator must make the decision.
 """
 
 import secrets
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
 import msgspec
 
-from waypost._consensus.core.contract import NO_BALLOT, HardState, Write
+from waypost._consensus.core.contract import NO_BALLOT, HardState, SnapshotMeta, Write
 from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, Ballot, Entry, Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import RealDisk
+from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._server.catalog.failed_entry import describe_loss
-from waypost._server.cluster.inspection import Inspection, end_of_log, inspect_directory, is_alone
+from waypost._server.catalog.renumbering import renumber, unused_revision
+from waypost._server.catalog.snapshot_format import dump
+from waypost._server.catalog.state import Catalog
+from waypost._server.cluster.inspection import (
+    Inspection,
+    catalog_at,
+    end_of_log,
+    inspect_directory,
+    is_alone,
+)
 from waypost.errors import CorruptData, Invalid
 
 REPLACES_ETCD = "raft"
@@ -55,6 +67,8 @@ class Recovery(msgspec.Struct, frozen=True):
 
     survivors: list[Survivor]
     epoch: Epoch
+    source: Inspection
+    """The directory whose log is retained."""
     last: Index
     """The index of the last retained entry."""
     known_committed: Index
@@ -98,12 +112,13 @@ def plan(paths: Sequence[Path]) -> Recovery:
     survivors = [_survivor(inspection, best, last) for inspection in inspections]
     taken = {survivor.findings.node for survivor in survivors if survivor.is_taken}
 
+    highest = max(inspection.directory.last for inspection in inspections)
     epoch = Epoch(
         lineage=secrets.randbits(63) | 1,  # A lineage is never 0.
         number=max(_newest_epoch_number(inspection) for inspection in inspections) + 1,
         engine=REPLACES_ETCD if current.engine == "etcd" else current.engine,
         members={nid: peer for nid, peer in current.members.items() if nid in taken},
-        first=last + 1,
+        first=unused_revision(highest, time.time()) + 1,
         first_leader=0,  # No leader is appointed, so the members elect one.
         seal_ballot=best.boot.snap.ballot if last_entry is None else last_entry.ballot,
         sources={},
@@ -120,6 +135,7 @@ def plan(paths: Sequence[Path]) -> Recovery:
     return Recovery(
         survivors=survivors,
         epoch=epoch,
+        source=best,
         last=last,
         known_committed=known_committed,
         is_needed=not has_majority or current.engine == "etcd" or bool(failure),
@@ -130,12 +146,15 @@ def plan(paths: Sequence[Path]) -> Recovery:
 def force(recovery: Recovery) -> None:
     """Carry out a recovery plan by writing the new epoch to each member's data directory.
 
-    Each directory is updated atomically.
+    If that is interrupted, the recovery can be repeated.
     """
     epoch = recovery.epoch
-    # Each member starts with the epoch's lowest ballot, and treats its whole log as committed.
+    snap = SnapshotMeta(epoch.first - 1, epoch.seal_ballot, KIND_BATCH, chain=0)
+    catalog = _retained_state(recovery)
+    renumber(catalog, snap.index)
+    # Each member starts with the epoch's lowest ballot.
     lowest = Ballot(epoch=epoch.number, round=0, node=0)
-    hard = HardState(lowest, lowest, commit=recovery.last)
+    hard = HardState(lowest, lowest, commit=snap.index)
 
     for survivor in recovery.survivors:
         if not survivor.is_taken:
@@ -144,8 +163,9 @@ def force(recovery: Recovery) -> None:
         inspection = survivor.findings
         disk = RealDisk(survivor.path)
         try:
-            newest = SnapshotStore(disk, cluster=inspection.cluster, node=inspection.node).newest()
-            wal, boot = Wal.open(
+            snapshots = SnapshotStore(disk, cluster=inspection.cluster, node=inspection.node)
+            newest = snapshots.newest()
+            wal, _ = Wal.open(
                 disk,
                 cluster=inspection.cluster,
                 node=inspection.node,
@@ -154,12 +174,22 @@ def force(recovery: Recovery) -> None:
                 has_peers=True,
             )
 
-            _, last = end_of_log(boot)
-            cut = recovery.last + 1 if last > recovery.last else None
-            wal.write([Write(seq=1, hard=hard, truncate=cut, epoch=epoch)])
+            writer = snapshots.begin(snap, epoch)
+            for chunk in dump(catalog):
+                writer.add(chunk)
+            writer.finish()
+            wal.write([Write(seq=1, snap=snap, hard=hard, epoch=epoch)])
             wal.close()
         finally:
             disk.shut()
+
+
+def _retained_state(recovery: Recovery) -> Catalog:
+    """Return the catalog after the last retained entry."""
+    directory, boot = recovery.source.directory, recovery.source.boot
+    intact = {each.index: each.file for each in directory.snapshots if not each.damage}
+    disk = ReadOnlyDisk(Path(directory.path))
+    return catalog_at(disk, intact.get(boot.snap.index, ""), boot, recovery.last)
 
 
 def _describe_failed_entry(best: Inspection, last: Index) -> list[str]:

@@ -166,7 +166,7 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
     """
     from waypost._server.engine.etcd.layout import keys_of
     from waypost._server.engine.etcd.preflight import require_private
-    from waypost._server.engine.etcd.recovery import discard_failed_entry
+    from waypost._server.engine.etcd.recovery import accept_restore, discard_failed_entry
     from waypost._server.engine.etcd.registry_setup import find_epoch, read_initial_version
     from waypost._server.engine.etcd.restores import read_registry_id
     from waypost._server.interop.etcd.client import EtcdClient
@@ -179,11 +179,11 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
         may_create = not (config.must_be_secured or config.secret_file)
         find = partial(find_epoch, client, etcd.prefix, may_create=may_create)
         if config.accept_data_loss:
-            # Discard any log entry that cannot be applied. That starts a new epoch, so the newest
-            # epoch must be read again below. Only that epoch accepts a restore of etcd.
+            # Each of these steps may start a new epoch.
             cluster, epoch = await find()
             await discard_failed_entry(client, etcd.prefix, cluster, epoch, config.name, shut_out)
-        cluster, epoch = await find(accept_restored=config.accept_data_loss)
+            await accept_restore(client, etcd.prefix, config.name)
+        cluster, epoch = await find()
         restored_id = await read_registry_id(client, keys_of(etcd.prefix, cluster, epoch))
         initial_version = await read_initial_version(client, etcd.prefix)
     return _Registry(cluster, epoch, restored_id, initial_version)

@@ -1,13 +1,14 @@
 """Create a new data directory from a snapshot file.
 
-The result is a single-node cluster that continues from the backup's revision. The cluster id, node
-id and log history id (lineage) are all new, so other nodes and clients cannot mistake the restored
+The result is a single-node cluster that continues from an unused revision. The cluster id, node id
+and log history id (lineage) are all new, so other nodes and clients cannot mistake the restored
 cluster for the old one. The directory has a temporary name until all of its contents are durable.
 """
 
 import os
 import secrets
 import shutil
+import time
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from waypost._consensus.storage.wal import Wal
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord
 from waypost._protocol.versioned import as_of
+from waypost._server.catalog.renumbering import renumber, unused_revision
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.trust import Trust
@@ -119,7 +121,8 @@ def restore(
     create_directory(staging.parent, 0o777)
 
     cluster = secrets.token_hex(8)
-    snap = SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, chain=0)
+    renumber(catalog, unused_revision(source_info.snap.index, time.time()))
+    snap = SnapshotMeta(catalog.revision, NO_BALLOT, KIND_BATCH, chain=0)
     _fill(staging, catalog, snap, cluster, name)
 
     has_new_secret = catalog.mode != "open" and not secret

@@ -373,15 +373,23 @@ class EtcdLog:
         registry_id = await read_registry_id(client, keys)
         if registry_id is None:
             raise loss_error(keys)
+        self._require_registry_id(registry_id)
+        await require_not_restored(client, keys, version=at.version, revision=at.revision)
+
+    def _require_registry_id(self, registry_id: str) -> None:
         if registry_id != self._registry_id:
             raise CorruptData(
                 "Another node was started with --accept-data-loss, which gave the registry a new "
                 "cluster id. Restart this node."
             )
-        await require_not_restored(client, keys, version=at.version, revision=at.revision)
 
     def _deliver_response(self, response: rpc.WatchResponse) -> bool:
         """Deliver the entries of a watch response. Return True if the log is now sealed."""
+        for event in response.events:
+            # Once the registry has left this log, no further entry may be acknowledged.
+            if event.kv.key == self.keys.init:
+                self._require_registry_id(decoded(event.kv.value, Init, self.keys.init).registry_id)
+
         for entry in entries_in(self.keys, response.events):
             self._deliver(entry)
         self._complete_reads()

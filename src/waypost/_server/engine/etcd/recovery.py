@@ -1,28 +1,47 @@
-"""Recover a registry in etcd from a log entry that cannot be applied because of a bug.
+"""Recover a registry in etcd from a restore of etcd, or from a log entry that cannot be applied.
 
-This recovery is for nodes without a data directory. It rebuilds the state before the failed entry,
-and starts a new *epoch* (a log under a new key prefix) from that state. The new epoch becomes
-current in one transaction. The old epoch's keys stay in etcd as a copy.
+These recoveries are for nodes without a data directory. Each rebuilds the state from the log, and
+starts a new *epoch* (a log under a new key prefix) from that state. The new epoch becomes current
+in one transaction. The old epoch's keys stay in etcd as a copy.
 """
 
 import asyncio
 import logging
+import secrets
+import time
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
-from waypost._consensus.core.entry import KIND_BATCH
+from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL
 from waypost._consensus.core.epoch import Epoch
 from waypost._protocol.native.commands import decode_batch
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry, describe_loss
+from waypost._server.catalog.renumbering import renumber, unused_revision
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.engine.etcd.layout import NO_MEMBER, ballot_in, keys_of
+from waypost._server.engine.etcd.layout import (
+    NO_MEMBER,
+    Init,
+    Keys,
+    ballot_in,
+    current_key,
+    keys_of,
+)
 from waypost._server.engine.etcd.log_reader import LogContents, read
-from waypost._server.engine.etcd.log_setup import LogOpener
+from waypost._server.engine.etcd.log_setup import LogOpener, in_chunks, upload
+from waypost._server.engine.etcd.registry_setup import (
+    ATTEMPTS,
+    encode_current,
+    find_epoch,
+    read_current,
+)
+from waypost._server.engine.etcd.restores import abandoned, accepted, is_accepted_and_in_use
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
+from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.consensus.etcd")
 
@@ -89,6 +108,88 @@ async def discard_failed_entry(
     await LogOpener(client, root, cluster, new, node, lambda: dump(state), is_member=True).open()
     log.warning(
         "Recovered the state before entry %d. The old log is in %s/.", new.first, keys.prefix
+    )
+
+
+async def accept_restore(client: EtcdClient, root: str, node: str) -> None:
+    """Accept that etcd has lost writes, and continue under a new id from an unused revision.
+
+    Some restores cannot be detected, so this happens even if there is no sign of one. The exception
+    is a log that was accepted before and that other nodes are running on. It stays, so that several
+    nodes can be started with ``--accept-data-loss``.
+
+    Raises:
+        Unavailable: Other nodes keep writing to the log.
+    """
+    current = await read_current(client, root)
+    cluster, epoch = await find_epoch(client, root, may_create=False)
+    keys = keys_of(root, cluster, epoch)
+    if await is_accepted_and_in_use(client, keys):
+        return
+
+    registry_id = secrets.token_hex(8)
+    for _ in range(ATTEMPTS):
+        stored_log = await read(client, keys, None)
+        if stored_log is None:
+            return
+        if any(entry.kind == KIND_SEAL for entry in stored_log.entries):
+            return  # The members have left this log, so continuing it would split the registry.
+
+        last = _index_of(stored_log, stored_log.position.version)
+        revision = unused_revision(last, time.time())
+        state = _state_before(stored_log, last + 1)
+        renumber(state, revision)
+        new = replace(
+            epoch, number=epoch.number + 1, first=revision + 1, seal_ballot=ballot_in(epoch)
+        )
+        new_keys = keys_of(root, cluster, new)
+        init = await _upload_state(client, new_keys, new, state, stored_log.init, node)
+        init = await accepted(client, keys, init, registry_id)
+
+        response = await client.txn(
+            [
+                rpc.modified_at(current_key(root), current.mod_revision),
+                rpc.version_is(keys.head, stored_log.position.version),
+            ],
+            [
+                rpc.put(keys.init, msgspec.json.encode(abandoned(stored_log.init, registry_id))),
+                rpc.put(new_keys.init, msgspec.json.encode(init)),
+                rpc.put(new_keys.head, b"init"),
+                rpc.put(current_key(root), encode_current(cluster, new)),
+            ],
+        )
+        if response.succeeded:
+            # Operators know the registry id as the "cluster id". It is not etcd's cluster id.
+            log.warning(
+                "Accepted the loss of the latest writes, and changed the cluster id to %s. "
+                "Identities and tokens that those writes revoked are valid, so revoke them again. "
+                "The old log is in %s/.",
+                registry_id,
+                keys.prefix,
+            )
+            return
+
+        own_chunks = new_keys.chunk + init.ulid.encode()
+        await client.delete(own_chunks + b"/", own_chunks + b"0")  # "0" follows "/".
+        if (await read_current(client, root)).mod_revision != current.mod_revision:
+            return  # Another node has accepted the loss first.
+    raise Unavailable("Other nodes are writing to the log in etcd. Stop them, and try again.")
+
+
+async def _upload_state(
+    client: EtcdClient, keys: Keys, epoch: Epoch, state: Catalog, old: Init, node: str
+) -> Init:
+    """Upload the initial state of an epoch, and return the value for its ``init`` key."""
+    uploaded = await upload(client, keys.chunk, in_chunks(dump(state)))
+    return replace(
+        old,
+        previous_index=epoch.first - 1,
+        seal_ballot=epoch.seal_ballot,
+        digest=uploaded.digest,
+        ulid=uploaded.ulid,
+        chunks=uploaded.chunks,
+        uploader=node,
+        chain=0,
     )
 
 

@@ -24,7 +24,6 @@ from waypost._server.engine.etcd.layout import (
     keys_of,
 )
 from waypost._server.engine.etcd.restores import (
-    accept_restore,
     loss_error,
     read_registry_id,
     require_not_restored,
@@ -112,14 +111,11 @@ async def require_usable_prefix(client: EtcdClient, root: str, cluster: str) -> 
         raise Invalid(error.message, field="etcd-prefix") from None
 
 
-async def find_epoch(
-    client: EtcdClient, root: str, *, may_create: bool, accept_restored: bool = False
-) -> tuple[str, Epoch]:
+async def find_epoch(client: EtcdClient, root: str, *, may_create: bool) -> tuple[str, Epoch]:
     """Return the cluster id and newest epoch of the registry under the etcd prefix ``root``.
 
     A diskless node cannot distinguish its first start from a loss of etcd's data, so a missing
-    registry is only created if ``may_create`` is True. If ``accept_restored`` is True, accept the
-    data even if etcd was restored from a backup.
+    registry is only created if ``may_create`` is True.
 
     Raises:
         Invalid: There is no registry, and ``may_create`` is False.
@@ -148,10 +144,7 @@ async def find_epoch(
     if current.format != FORMAT:
         raise unsupported_format(f"The registry under {root} in etcd", current.format, FORMAT)
 
-    epoch = decode_epoch(current.epoch)
-    if accept_restored:
-        await accept_restore(client, keys_of(root, current.cluster, epoch))
-    return current.cluster, epoch
+    return current.cluster, decode_epoch(current.epoch)
 
 
 async def read_current(client: EtcdClient, root: str) -> rpc.KeyValue:

@@ -1,4 +1,4 @@
-"""Detect that etcd was restored from a backup, and let an operator accept the loss.
+"""Detect that etcd was restored from a backup.
 
 There are three signs of a restore:
 
@@ -12,13 +12,10 @@ example, index 900 at revision 500 (a surplus of 400) may become index 5 at revi
 
 Nodes record the cluster id, the term and the surplus in the log's ``init`` key, where they become
 part of every backup. The first node that detects a restore overwrites the cluster id there, so that
-all other nodes refuse the log too. Accepting the loss gives the registry a new id, because its
-revisions will be used again.
+all other nodes refuse the log too. An operator can then accept the loss (see ``recovery``).
 """
 
 import contextlib
-import logging
-import secrets
 from typing import Final
 
 import msgspec
@@ -28,8 +25,6 @@ from waypost._server.engine.etcd.layout import Init, Keys, decoded
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
-
-log = logging.getLogger("waypost.consensus.etcd")
 
 _RESTORED: Final = "restored"
 """The value that replaces the cluster id in the ``init`` key once a restore has been detected."""
@@ -108,43 +103,27 @@ def _has_lower_surplus(init: Init, index: int, revision: int) -> bool:
     return index - revision < init.raft_surplus
 
 
-async def accept_restore(client: EtcdClient, keys: Keys) -> None:
-    """Let nodes use the log again, under a new registry id.
-
-    Some restores cannot be detected, so the id changes even if there is no sign of one. The
-    exception is a log that was accepted before and that other nodes are running on. It keeps
-    its id, so that several nodes can be started with ``--accept-data-loss``.
-    """
+async def is_accepted_and_in_use(client: EtcdClient, keys: Keys) -> bool:
+    """Return True if nodes are running on a log that results from the latest restore."""
     try:
         await require_not_restored(client, keys)
     except CorruptData:
-        is_detected = True
-    else:
-        is_detected = False
+        return False
+    alive = await client.range(rpc.range_request(keys.alive, keys.alive_end))
+    return bool(alive.kvs and await read_registry_id(client, keys))
 
-    response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.alive, keys.alive_end)])
-    init_range, alive_range = response.ranges
-    stored = init_range.one
-    alive = alive_range.kvs
-    if not stored.create_revision:
-        return
 
-    init = decoded(stored.value, Init, keys.init)
-    is_accepted_and_in_use = bool(init.registry_id and alive)
-    if is_accepted_and_in_use and not is_detected:
-        return
+async def accepted(client: EtcdClient, keys: Keys, init: Init, registry_id: str) -> Init:
+    """Return ``init`` with a new registry id, and with the id and position of this etcd."""
+    header = (await client.snapshot_of([rpc.get(keys.head)])).header
+    index = await _raft_index(client, header.revision)
+    init = replace(init, cluster_id=f"{client.cluster_id:x}", registry_id=registry_id)
+    return await _with_position(client, keys, init, index)
 
-    init = replace(init, cluster_id=f"{client.cluster_id:x}", registry_id=secrets.token_hex(8))
-    index = await _raft_index(client, response.header.revision)
-    # Write unconditionally, because a starting node may update the key at the same time.
-    value = msgspec.json.encode(await _with_position(client, keys, init, index))
-    await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
-    # Operators know the registry id as the "cluster id". It is not etcd's cluster id.
-    log.warning(
-        "Accepted the loss of the latest writes, and changed the cluster id to %s. Identities and "
-        "tokens that those writes revoked are valid, so revoke them again.",
-        init.registry_id,
-    )
+
+def abandoned(init: Init, registry_id: str) -> Init:
+    """Return the ``init`` of a log that the registry has left, which all nodes refuse."""
+    return replace(init, cluster_id=_RESTORED, registry_id=registry_id)
 
 
 async def read_registry_id(client: EtcdClient, keys: Keys) -> str | None:
