@@ -66,6 +66,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/integrations/test_call_settings.py": (),
     "system/integrations/test_scenarios.py": ("test_all_adapters_follow_the_rule",),
     "system/cli/test_user_files.py": (),
+    "system/cli/test_run_side_ports.py": ("test_metrics_port_is_skipped",),
     "system/cli/test_run_token.py": (
         "test_descendant_logs_in_without_a_token_in_its_environment[orphan]",
         "test_gunicorn_worker_of_another_user_logs_in[False]",

@@ -15,7 +15,9 @@ If no port is chosen, the address is guessed, in this order:
 2. The port in an inherited ``$PORT``, once the program opens it.
 3. The address from a hook that ``waypost run`` has added.
 4. The previous address, if the server has restarted there.
-5. The program's only open port.
+5. The program's only open port, apart from those that serve Prometheus metrics.
+
+While a hook says that its server is starting, only the ports of that server count.
 """
 
 import asyncio
@@ -32,6 +34,7 @@ from waypost._lifecycle.sockets import Listening, preferred
 from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._supervisor.metrics_ports import MetricsPorts
 from waypost._supervisor.program_ports import accepts, port_variable, ports_text, program_addresses
 
 GUESS_S: Final = 0.3
@@ -40,6 +43,9 @@ _NO_PORT: Final = "it has not opened a TCP port."
 _NO_PORT_FIX: Final = (
     "Unless it is still starting, pass --port. If it serves nothing, omit its name, or "
     "make it a worker in its file."
+)
+_ONLY_METRICS: Final = (
+    "it serves only Prometheus metrics. Unless it is still starting, choose a port with --port."
 )
 
 PortSource = Literal["--port", "port", "$PORT"]
@@ -78,6 +84,7 @@ class AddressFinder:
         self._has_address = has_address
         self._was_open_at_first: bool | None = None
         """Whether a TCP socket served the chosen port at its first test. None before that test."""
+        self.metrics_ports = MetricsPorts()
 
     @property
     def is_late(self) -> bool:
@@ -105,16 +112,18 @@ class AddressFinder:
         addresses = await self.open_addresses(stated) if before else set[Listening]()
 
         previous = self._server.listening
-        ports = sorted({address.port for address in addresses})
         on_port_variable = {address for address in addresses if address.port == port_variable()}
         if on_port_variable:
             candidates = on_port_variable
         elif previous and previous in addresses:  # The server has restarted.
             candidates = {previous}
-        elif len(ports) > 1:
-            return f"it has the ports {ports_text(ports)}. Choose one with --port."
         elif addresses == before:
-            candidates = addresses
+            candidates = await self._without_metrics(addresses)
+            ports = sorted({address.port for address in candidates})
+            if len(ports) > 1:
+                return f"it has the ports {ports_text(ports)}. Choose one with --port."
+            if addresses and not candidates and not stated:
+                return _ONLY_METRICS
         else:  # The program is still opening its sockets.
             candidates = set[Listening]()
 
@@ -125,6 +134,15 @@ class AddressFinder:
 
         # A stated address without a port is a Unix socket.
         return UNIX_ONLY if stated else f"{_NO_PORT} {_NO_PORT_FIX}"
+
+    async def _without_metrics(self, addresses: set[Listening]) -> set[Listening]:
+        """Return the addresses that do not respond with metrics."""
+        ports = {address.port for address in addresses}
+        is_only_port = len(ports) == 1 and ports != self.metrics_ports.found
+        # A port can respond only once it accepts. Of several ports, one may never do so.
+        if is_only_port and not await accepts(preferred(addresses)):
+            return set()
+        return await self.metrics_ports.remove_from(addresses)
 
     async def _stated_or_port_variable(self, stated: Listening) -> Listening:
         """Return a hook's address, unless it is uncertain and the program serves on ``$PORT``."""

@@ -30,8 +30,7 @@ async def accepts(address: Listening) -> bool:
     application. This function therefore also waits until the program has accepted the connection.
     """
     try:
-        hosts = await server_names().resolve(address.host or "localhost")
-        reader, writer = await try_each(hosts, partial(_connect, address.port))
+        reader, writer = await connect(address)
     except OSError:
         return takes_datagrams(address.port)
 
@@ -59,6 +58,12 @@ async def _has_reacted(reader: asyncio.StreamReader) -> bool:
     except TimeoutError:
         return False
     return True
+
+
+async def connect(address: Listening) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to an address on which the program listens, or raise ``OSError``."""
+    hosts = await server_names().resolve(address.host or "localhost")
+    return await try_each(hosts, partial(_connect, address.port))
 
 
 async def _connect(port: int, host: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:

@@ -178,6 +178,8 @@ class ProgramServer(ObservedServer):
         """Give the hook of a starting server time to state the address."""
         starting = self.in_phase("starting")[0]
         self.why_waiting = STARTING.format(starting.state.library)
+        if port is None:
+            self.why_waiting += " To register a port that is not that server's, pass --port."
 
         may_open_port = port is None or not starting.ports or port in starting.ports
         if may_open_port:
@@ -237,7 +239,8 @@ class ProgramServer(ObservedServer):
     def _record_other_ports(self, current: Listening, ports: set[int]) -> None:
         """Store the ports that are not registered, and warn if the user has not chosen one."""
         is_chosen = "port" in self.settings.options or current.port == port_variable()
-        others = [] if is_chosen else sorted(ports - {current.port})[:_OTHER_PORTS_MAX]
+        alternatives = ports - {current.port} - self._finder.metrics_ports.found
+        others = [] if is_chosen else sorted(alternatives)[:_OTHER_PORTS_MAX]
         if others and not self.other_ports:
             warn(
                 f"The program is registered with port {current.port}, but also listens on "

@@ -30,6 +30,7 @@ CLIENT_PATCHES: Final[dict[str, str]] = {
 SERVER_PATCHES: Final[dict[str, str]] = {
     "aiohttp.web": "aiohttp._server_patch",
     "celery.worker.worker": "celery._server_patch",
+    "daphne.cli": "_servers.daphne",
     "daphne.server": "_servers.daphne",
     "django.core.servers.basehttp": "_servers.development",
     "django.utils.autoreload": "_servers.development",
@@ -47,6 +48,7 @@ SERVER_PATCHES: Final[dict[str, str]] = {
     "hypercorn.run": "_servers.hypercorn",
     "hypercorn.trio": "_servers.hypercorn",
     "uvicorn.main": "_servers.uvicorn",
+    "waitress.runner": "_servers.waitress",
     "waitress.server": "_servers.waitress",
     "werkzeug._reloader": "_servers.development",
     "werkzeug.serving": "_servers.development",

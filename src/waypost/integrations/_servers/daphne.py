@@ -5,10 +5,14 @@ from typing import Any
 
 from waypost._lifecycle.measured_asgi import MeasuredAsgi
 from waypost._lifecycle.sockets import Listening
-from waypost.integrations._servers.hooking import ObservedRun, wrap
+from waypost.integrations._servers.hooking import ObservedRun, announced, wrap
 
 
 def install(module: Any) -> None:
+    if module.__name__ == "daphne.cli":
+        wrap(module, "CommandLineInterface.run", _run_command)
+        return
+
     def run(wrapped: Any, server: Any, args: Any, kwargs: Any) -> Any:
         """Replace ``Server.run``, which opens the ports and then runs Twisted's event loop."""
         addresses: list[Listening] = []
@@ -28,3 +32,9 @@ def install(module: Any) -> None:
             return wrapped(*args, **kwargs)
 
     wrap(module, "Server.run", run)
+
+
+def _run_command(wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:
+    """Wrap the command ``daphne``, which imports the application before it creates the server."""
+    with announced("daphne", []):
+        return wrapped(*args, **kwargs)
