@@ -27,10 +27,10 @@ from waypost._application.options import (
 )
 from waypost._application.programs import (
     FileProgram,
-    check_schedule,
     option_texts,
     parse_texts,
 )
+from waypost._application.schedules import check_schedule
 from waypost._application.scope import Scope
 from waypost._application.variables import Environment
 from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX

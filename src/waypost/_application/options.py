@@ -6,6 +6,7 @@ all follow from that declaration. ``validate_options`` judges the values, wherev
 ``waypost run`` uses this module before it starts the program, so it must not import the client.
 """
 
+import re
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
@@ -334,6 +335,20 @@ _KEYS_OF_FIELDS: Final = {
 """Maps the ``field`` of an ``Invalid`` error to the option's key, where the two differ."""
 _IN_FILES: Final = {"upstream": "upstreams", "mtls": "mtls in [services.NAME]"}
 """The file's way to set each option that is not a key."""
+_FLAG_OR_QUOTE: Final = re.compile(r"""(?<![\w/-])(?:--(?P<flag>[a-z-]+)|'[^']*'|"[^"]*")""")
+
+
+def with_keys(message: str, keys: Collection[str]) -> str:
+    """Reword a message for a file, by replacing each flag that has one of the keys with that key.
+
+    Quoted text stays, because it is the user's own value or a whole command.
+    """
+
+    def key_of(match: re.Match[str]) -> str:
+        key = (match["flag"] or "").replace("-", "_")
+        return key if key in keys else match[0]
+
+    return _FLAG_OR_QUOTE.sub(key_of, message)
 
 
 def flag_of(key: str) -> str:

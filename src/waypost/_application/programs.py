@@ -15,6 +15,7 @@ from msgspec import UNSET
 
 from waypost._application import variables, writable_paths
 from waypost._application.options import Option, validate_options
+from waypost._application.schedules import check_schedule
 from waypost._application.tables import (
     INVALID_MACHINES,
     NO_VARIABLES,
@@ -26,7 +27,7 @@ from waypost._application.tables import (
 from waypost._application.upstreams import refuse_leaving_namespace, services_of_upstreams
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import validate_identity
+from waypost._protocol.access.identity_validation import refuse_lists, validate_identity
 from waypost._protocol.native.applications import identity_of
 from waypost.errors import Invalid
 from waypost.model import qualified, validate_service
@@ -43,11 +44,6 @@ _COMMAND_PART: Final = re.compile(
 """Matches quoted text, a variable, or the shell's syntax outside both."""
 _UNKNOWN: Final = "00000"
 """Stands for a variable without a default. It is valid as a password, a path and a port."""
-_SCHEDULE: Final = re.compile(r"[\w *:,./~+-]*", re.ASCII)
-"""Matches the characters of systemd's calendar events. Only systemd knows their whole syntax."""
-INVALID_SCHEDULE: Final = (
-    'The schedule is invalid. Write a time such as "03:00" or "Mon *:00", as in systemd.time(7).'
-)
 
 ProgramKind = Literal["service", "worker", "job"]
 
@@ -222,6 +218,9 @@ def check_constant_options(program: FileProgram) -> None:
         machine_dependent.add("upstream")
 
     try:
+        # This is not in ``program_of``, so that a program that is already deployed still starts.
+        refuse_lists(Grants(calls=program.table.calls))
+
         for option, texts in option_texts(program.table):
             # These texts have no variables, so expanding them only turns $$ into $.
             constants = [variables.expanded(text, {}) for text in texts if not variables_in(text)]
@@ -237,12 +236,6 @@ def check_constant_options(program: FileProgram) -> None:
         validate_options(constant_options, has_name=True, unknown=machine_dependent)
     except Invalid as error:
         raise program.invalid(error.field, error.message) from None
-
-
-def check_schedule(schedule: str) -> None:
-    """Raise ``Invalid`` if a schedule has a character that does not belong in a timer."""
-    if not _SCHEDULE.fullmatch(schedule):
-        raise Invalid(INVALID_SCHEDULE, field="schedule")
 
 
 def variables_in(value: object) -> set[str]:

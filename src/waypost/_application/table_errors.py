@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._application.options import OPTIONS
+from waypost._application.options import OPTIONS, with_keys
 from waypost._application.tables import (
     DURATIONS,
     INNER_TABLES,
@@ -21,6 +21,7 @@ from waypost._application.tables import (
     RunTable,
     ServiceTable,
     Table,
+    TrustTable,
     WorkerTable,
     values_of,
 )
@@ -43,6 +44,7 @@ _REFERENCE: Final = "See docs/reference/apply.md."
 
 def invalid_key(file: Path, key: tuple[str, ...], message: str) -> Invalid:
     """Return an error that names the file and the key."""
+    message = with_keys(message, TrustTable.__struct_fields__)
     return Invalid(f"{file}: {key_text(key)}: {message}", field=key_text(key))
 
 
@@ -163,6 +165,9 @@ def key_of_error(error: Invalid, table: Table) -> tuple[str, ...]:
     parts = tuple(field.split("."))
     if parts[0] in table.__struct_fields__:
         return parts
+
+    if f"issuer_{field}" in table.__struct_fields__:
+        return (f"issuer_{field}",)
 
     if isinstance(table, ServiceTable):
         is_rollout_key = field in RolloutTable.__struct_fields__

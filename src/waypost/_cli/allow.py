@@ -37,7 +37,7 @@ from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import connection_text, parse_connection_string
 from waypost._protocol.access.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
 from waypost._protocol.access.identities import Grants, grants_text, sha256_of, token_of
-from waypost._protocol.access.identity_validation import validate_identity_name
+from waypost._protocol.access.identity_validation import find_list, validate_identity_name
 from waypost._protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost._user_files import read_user_file
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
@@ -83,9 +83,7 @@ def grant_options(command: Callable[..., int | None]) -> Callable[..., int | Non
             namespace="" if namespace == NO_NAMESPACE else namespace.lower(), **patterns
         )
 
-        for field in "calls", "register", "resolve", "operate", "agent", "nomad":
-            _refuse_lists(field, patterns[field])
-
+        _refuse_lists(grants)
         return command(grants=grants, **options)
 
     # Apply the options as decorators would. The help lists the last one first, hence reversed().
@@ -112,14 +110,14 @@ def require_namespace_option(replaced: Grants) -> None:
         )
 
 
-def _refuse_lists(option: str, names: tuple[str, ...]) -> None:
-    """Reject ``--resolve a,b``, which would be one valid name and grant neither service."""
-    for name in names:
-        if "," in name:
-            repeated = " ".join(f"--{option} {part.strip()}" for part in name.split(",") if part)
-            raise click.UsageError(
-                f"--{option} takes one name, but got {name!r}. Repeat the option: {repeated}."
-            )
+def _refuse_lists(grants: Grants) -> None:
+    """Reject ``--resolve a,b`` as a node would, but with the fix for a command line."""
+    if found := find_list(grants):
+        option, name = found
+        repeated = " ".join(f"--{option} {part.strip()}" for part in name.split(",") if part)
+        raise click.UsageError(
+            f"--{option} takes one name, but got {name!r}. Repeat the option: {repeated}."
+        )
 
 
 _token_file = click.option(
@@ -235,8 +233,8 @@ def allow(
     if expires is not None and not round(expires * 1000):
         raise click.UsageError("--expires must be at least 1ms. Omit it for a permanent token.")
 
-    _refuse_lists("deploy", deploy)
     grants = _combined(grants, Grants(admin=admin, viewer=viewer, deploy=deploy))
+    _refuse_lists(grants)
     if add:
         if grants == Grants():
             raise click.UsageError("--add needs a permission. Pass one, such as --calls SERVICE.")

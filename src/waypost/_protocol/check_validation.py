@@ -14,7 +14,13 @@ from typing import Final
 from waypost._net.host_port import parse_host_port
 from waypost._protocol.health_checks import Check, NodeEntry, NodeName, masked_url
 from waypost.errors import Invalid
-from waypost.model import InstanceId, ServiceName, validate_instance_id, validate_service
+from waypost.model import (
+    InstanceId,
+    ServiceName,
+    is_malformed_ipv4,
+    validate_instance_id,
+    validate_service,
+)
 from waypost.model._limits import (
     ARGS_MAX,
     BODY_CHARS_MAX,
@@ -44,7 +50,7 @@ Checks may not set them, because that would enable request smuggling.
 _URL: Final = re.compile(
     r"(?i:https?)://"
     r"(?:[^/?#]*@)?"  # The user and the password
-    r"(?:\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))"  # The host, which may be empty if a port follows
+    r"(?P<host>\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))"  # It may be empty if a port follows
     r"(?::(?P<port>\d{0,5}))?"
     r"(?:[/?#].*)?"  # The path, the query and the fragment
 )
@@ -223,7 +229,7 @@ def _validate_script(check: Check, scripts_on: NodeName) -> None:
 
 def _is_http_url(text: str) -> bool:
     url = _URL.fullmatch(text)
-    if url is None:
+    if url is None or is_malformed_ipv4(url["host"]):
         return False
     port = int(url["port"] or 80)
     return 1 <= port <= 65_535 and text.isprintable()
@@ -232,10 +238,10 @@ def _is_http_url(text: str) -> bool:
 def _is_host_port(text: str) -> bool:
     try:
         # As in Go, an empty host means the local machine.
-        parse_host_port("localhost" + text if text.startswith(":") else text)
+        host, _ = parse_host_port("localhost" + text if text.startswith(":") else text)
     except ValueError:
         return False
-    return True
+    return not is_malformed_ipv4(host)
 
 
 def _validate_headers(headers: dict[str, str]) -> None:

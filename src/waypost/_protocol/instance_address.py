@@ -18,8 +18,8 @@ def refuse_mtls_key(meta: Container[str]) -> None:
     """Raise ``Invalid`` if a user's metadata claims that the instance has an inbound proxy."""
     if MTLS_KEY in meta:
         raise Invalid(
-            f"The metadata key {MTLS_KEY!r} is reserved. Remove it, and start the program with "
-            "'waypost run --mtls'.",
+            f"The metadata key {MTLS_KEY!r} is reserved. Remove it, because Waypost sets it for "
+            "each program that runs with mutual TLS.",
             field="meta",
         )
 

@@ -13,6 +13,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from waypost._application.options import OPTIONS, with_keys
 from waypost._application.private_ports import is_private
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
@@ -73,16 +74,19 @@ class ProtectedServer(ProgramServer):
         open_paths: Sequence[str],
         expects_enforcement: bool,
         is_deployed: bool = False,
+        is_in_file: bool = False,
     ) -> None:
         """Prepare the proxy, which ``watch`` starts.
 
         ``port`` is that of ``--mtls-port``: 0 for any free port, or None for the same number as the
         program's port. ``open_paths`` are the paths that callers may use without a certificate.
+        With ``is_in_file``, errors name the keys of a file instead of flags.
         """
         super().__init__(settings, listener, secret, load_from)
         self._port = ProxyPort(port)
         self._open_paths = open_paths
         self._is_deployed = is_deployed
+        self._is_in_file = is_in_file
         self._may_be_bypassed = port is not None
         """Whether it is only a warning, and no error, if the program's main port is exposed.
 
@@ -174,6 +178,9 @@ class ProtectedServer(ProgramServer):
 
                 await self._follow_program(core, proxy)
                 await wait_for_event(self._wake, _LOOK_S)
+        except Invalid as error:
+            message = with_keys(error.message, OPTIONS) if self._is_in_file else error.message
+            self.on_error(Invalid(message, field=error.field))
         except WaypostError as error:
             self.on_error(error)
 
@@ -280,8 +287,8 @@ def _require_protectable(settings: InstanceSettings, program: Listening) -> None
         problem = "listens only on a Unix socket. Let it listen on 127.0.0.1"
     elif settings.get("port", program.port) != program.port:
         problem = (
-            f"listens on port {program.port}, and not on that of --port. Remove --port, and "
-            "choose the registered port with --mtls-port"
+            f"listens on port {program.port} instead of {settings.get('port')}. Use one port for "
+            "the program, and choose the registered port with --mtls-port"
         )
     elif settings.get("ports"):
         problem = "registers further ports, but the proxy has only one. Remove ports="

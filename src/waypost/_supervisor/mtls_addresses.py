@@ -53,7 +53,7 @@ class ProxyPort:
             reason = os.strerror(error.errno or 0).lower()
             raise Invalid(
                 f"Cannot listen on {join_host_port(host, port)} for mutual TLS "
-                f"({reason}). Pass a free port with --mtls-port."
+                f"({reason}). Choose a free port with --mtls-port."
             ) from None
 
         if self._port == _ANY_PORT:  # Keep the port that the system chose, for the next time.
@@ -137,14 +137,14 @@ async def report_bypasses(
     if program.port in exposed and not may_be_bypassed:
         raise Invalid(
             f"The program listens on {join_host_port(exposed[program.port], program.port)}, "
-            "which bypasses --mtls. Make it listen on 127.0.0.1, or pass --mtls-port and close "
-            f"port {program.port} in your firewall."
+            "which bypasses mutual TLS. Make it listen on 127.0.0.1, or set --mtls-port and "
+            f"close port {program.port} in your firewall."
         )
 
     new_ports = sorted(exposed.keys() - proxy.authorizer.bypasses)
     if new_ports:
         warn(
-            f"Callers can bypass --mtls on the program's port {ports_text(new_ports)}. "
+            f"Callers can bypass mutual TLS on the program's port {ports_text(new_ports)}. "
             "Close it in your firewall."
         )
     proxy.authorizer.bypasses = tuple(sorted(exposed)[:_BYPASSES_MAX])

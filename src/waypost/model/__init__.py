@@ -169,6 +169,9 @@ _CONTROL = re.compile(f"[{NAME_CONTROLS}]")
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 _match_id = _ID.fullmatch
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,253}")
+_DOTTED_NUMBERS = re.compile(r"[0-9]*\.[0-9.]*")
+_OCTET = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+_IPV4 = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 
 _CACHED_NAMES = 4_096
 """The maximum number of entries in each ``valid_*`` cache of values that have passed validation.
@@ -456,10 +459,20 @@ def validate_host(host: str) -> None:
             "is not a host name or an IP address. Pass the address that consumers connect to, "
             f"without a port and with at most {HOST_CHARS_MAX} characters."
         )
+    elif is_malformed_ipv4(host):
+        problem = "is not an IP address. Write four numbers from 0 to 255, without leading zeros."
     else:
         _remember(valid_hosts, host)
         return
     raise Invalid(f"The host {_quoted(host)} {problem}", field="host")
+
+
+def is_malformed_ipv4(host: str) -> bool:
+    """Return True for numbers with dots that are no IPv4 address, and so no host name either.
+
+    One number alone may be a name, such as that of a container.
+    """
+    return _DOTTED_NUMBERS.fullmatch(host) is not None and _IPV4.fullmatch(host) is None
 
 
 def _is_ipv6(host: str) -> bool:

@@ -395,11 +395,12 @@ def test_refusal_is_printed_once_and_before_the_program_exits(up: Up, cli: Cli) 
     )
     process = up('[services.web]\nmtls = "enforced"\nrun.command = "python deaf.py"')
 
-    process.wait_for_stderr("which bypasses --mtls")
+    process.wait_for_stderr("which bypasses mutual TLS")
     (cli.directory / "exit").touch()
 
     output, _, summary = process.wait().err.partition("because web exited with code")
-    assert output.count("which bypasses --mtls") == 1
+    assert output.count("which bypasses mutual TLS") == 1
+    assert "or set mtls_port and close port" in output
     assert summary
 
 

@@ -545,7 +545,7 @@ def test_program_on_all_addresses_needs_its_own_port(mesh: Mesh) -> None:
 
     refused = mesh.start("wide", "run", "wide", "--mtls", "--", *program).wait()
     assert refused.code != 0
-    assert f"listens on 0.0.0.0:{port}, which bypasses --mtls" in refused.err
+    assert f"listens on 0.0.0.0:{port}, which bypasses mutual TLS" in refused.err
 
     mesh.start("wide", "run", "wide", "--mtls", "--mtls-port", "0", "--", *program)
     assert poll_until(lambda: mesh.state("wide")["bypasses"], "the bypass is reported") == [port]

@@ -270,6 +270,7 @@ def _server_of(
             open_paths=value_of(options, "open"),
             expects_enforcement=file_entry is not None and file_entry.mtls == "enforced",
             is_deployed=invocation.confirmation is not None,
+            is_in_file=file_entry is not None,
         )
 
     if file_entry is not None and not is_given("port"):

@@ -5,7 +5,7 @@ file that names the unit's application, program and ports. This module changes n
 """
 
 from waypost._application import program_checks
-from waypost._application.programs import INVALID_SCHEDULE
+from waypost._application.schedules import INVALID_SCHEDULE
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import namespace_change

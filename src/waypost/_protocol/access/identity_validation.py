@@ -4,6 +4,7 @@ A grant is a list of names, or of patterns that end in ``*`` (see ``identities``
 machine that has its own token for a program's identity.
 """
 
+import json
 import re
 from collections.abc import Callable
 from functools import partial
@@ -24,6 +25,8 @@ from waypost.model import (
 from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+_NAMING_GRANTS: Final = "calls", "register", "resolve", "operate", "agent", "nomad", "deploy"
+"""The grants that name services, machines or identities. The others name keys."""
 
 
 def validate_identity_name(name: str) -> None:
@@ -55,6 +58,7 @@ def validate_holder(name: str) -> None:
 def validate_identity(name: str, grants: Grants) -> Grants:
     """Validate an identity that an admin defines, and return its canonical grants."""
     validate_identity_name(name)
+    refuse_lists(grants)
     if name in WITHOUT_TOKEN and grants.admin:
         raise Invalid("An identity without a token cannot be an admin.", field="admin")
     if name in WITHOUT_TOKEN and grants.deploy:
@@ -65,8 +69,36 @@ def validate_identity(name: str, grants: Grants) -> Grants:
     return validate_grants(grants)
 
 
+def find_list(grants: Grants) -> tuple[str, str] | None:
+    """Return the first grant and name with a comma. The name "a,b" would grant neither a nor b."""
+    for field in _NAMING_GRANTS:
+        for name in getattr(grants, field):
+            if "," in name:
+                return field, name
+    return None
+
+
+def refuse_lists(grants: Grants) -> None:
+    """Raise ``Invalid`` if new grants have several names in place of one."""
+    if found := find_list(grants):
+        field, text = found
+        raise list_error(field, text)
+
+
+def list_error(field: str, text: str) -> Invalid:
+    """Return the error for an item of a list that has several names, separated by commas."""
+    names = [name.strip() for name in shortened(text, 200).split(",") if name.strip()]
+    return Invalid(
+        f"{shortened(text, 80)!r} would be one name, because a comma does not separate names. "
+        f"Write {field} = {json.dumps(names, ensure_ascii=False)}.",
+        field=field,
+    )
+
+
 def validate_grants(grants: Grants) -> Grants:
     """Validate grants and return them with canonical, sorted names.
+
+    The catalog calls this for stored trust rules, so a new restriction belongs in its callers.
 
     Raises:
         Invalid: There are too many patterns, or a pattern is malformed.
@@ -81,8 +113,8 @@ def validate_grants(grants: Grants) -> Grants:
         )
     if grants.nomad and not grants.resolve:
         raise Invalid(
-            "Nomad removes only the services that it can see. Add --resolve '*' to --nomad.",
-            field="grants",
+            "Nomad removes only the services that it can see. Also grant --resolve '*'.",
+            field="nomad",
         )
 
     namespace = validate_namespace(grants.namespace) if grants.namespace else ""

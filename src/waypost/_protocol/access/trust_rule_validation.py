@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.claims import NAME, fixes_first_part, validate_claim
+from waypost._protocol.access.identity_validation import refuse_lists
 from waypost._protocol.access.trust_rules import TrustRule, grants_for
 from waypost.errors import Invalid
 
@@ -72,10 +73,14 @@ def validate_trust_rule(rule: TrustRule) -> None:
         raise Invalid("The lifetime is out of range. Use 3 s to 365 days.", field="lifetime_ms")
     if rule.leeway_ms not in _LEEWAYS_MS:
         raise Invalid("The leeway is out of range. Use 0 s to 1 hour.", field="leeway_ms")
-    paths = (rule.jwks_file, rule.ca_file, rule.token_file)
-    if any(path and not path.startswith("/") for path in paths):
-        raise Invalid("A file name is relative. Use its absolute path on the nodes.", field="rule")
 
+    for field in "jwks_file", "ca_file", "token_file":
+        path = getattr(rule, field)
+        if path and not path.startswith("/"):
+            message = "A file name is relative. Use its absolute path on the nodes."
+            raise Invalid(message, field=field)
+
+    refuse_lists(rule.grants)
     grants_for(rule, "name")  # This validates the grants, with an example for the placeholder.
 
 
@@ -90,7 +95,7 @@ def _validate_key_source(rule: TrustRule) -> None:
     if not rule.jwks_file and not is_safe_url(rule.jwks_url or rule.issuer):
         raise Invalid(
             "The keys cannot be fetched safely. Use an https:// URL for --jwks-url or else for "
-            "--issuer, or pass --jwks-file.",
+            "--issuer, or set --jwks-file.",
             field="jwks_url" if rule.jwks_url else "issuer",
         )
 
@@ -98,8 +103,8 @@ def _validate_key_source(rule: TrustRule) -> None:
 def _validate_claims(rule: TrustRule) -> None:
     if not 0 < len(rule.globs) <= CLAIMS_MAX:
         raise Invalid(
-            f"A rule must require 1 to {CLAIMS_MAX} claims. Pass --subject or --claim. To accept "
-            "every user of the issuer, pass --subject '*'.",
+            f"A rule must require 1 to {CLAIMS_MAX} claims. To accept every user of the "
+            "issuer, require the claim sub with the glob '*'.",
             field="claims",
         )
     for claim, glob in rule.globs:
@@ -121,6 +126,6 @@ def _validate_claims(rule: TrustRule) -> None:
     if owner_claims and not any(fixes_first_part(glob) for glob in owner_globs):
         raise Invalid(
             f"Anyone can obtain a JWT from {rule.issuer} that this rule accepts. Name your "
-            f"organization, as in --claim {owner_claims[0]}=acme.",
+            f"organization in the claim {owner_claims[0]}.",
             field="claims",
         )

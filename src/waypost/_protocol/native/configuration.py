@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import validate_identity
+from waypost._protocol.access.identity_validation import list_error, validate_identity
 from waypost._protocol.access.trust_rule_validation import validate_trust_rule
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, validate_call_settings
@@ -151,6 +151,10 @@ def _validate_service(service: DeclaredService) -> DeclaredService:
 
     plan = service.rollout or RolloutPlan()
     validate_plan(plan)
+    for witness in plan.witnesses:
+        if "," in witness:
+            raise list_error("witnesses", witness)
+
     for field, variable in service.variables.items():
         if field not in WEBHOOKS or not re.fullmatch(VARIABLE_PATTERN, variable):
             raise Invalid(

@@ -58,6 +58,7 @@ from waypost.model import (
     Instance,
     InstanceKey,
     Revision,
+    is_malformed_ipv4,
     validate_host,
     validate_instance,
     validate_service,
@@ -242,7 +243,9 @@ def validate_override(catalog: Catalog, command: Override) -> None:
 
 def validate_host_drain(command: DrainHost) -> DrainHost:
     """Return a command with canonical names, or raise ``Invalid``."""
-    validate_host(command.host)
+    # A stored drain can always be lifted, even if its host would now be refused.
+    if command.is_drained or not is_malformed_ipv4(command.host):
+        validate_host(command.host)
     _validate_reason(command.why)
     if command.namespace and command.service:
         raise Invalid(
