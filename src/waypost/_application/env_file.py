@@ -22,7 +22,7 @@ _DEPTH_MAX: Final = 32
 
 _IGNORED: Final = re.compile(r"(?:\s++|#[^\n]*+)*+")
 _KEY: Final = re.compile(
-    r"(?:export[^\S\n]+)?(?:'(?P<quoted>[^'\n]+)'|(?P<plain>[^=#\s]+))[^\S\n]*(?P<equals>=)?"
+    r"(?:export[^\S\n]+)?(?:'(?P<quoted>[^'\n]+)'|(?P<plain>(?!')[^=#\s]+))[^\S\n]*(?P<equals>=)?"
 )
 _END: Final = r"[^\S\n]*+(?:#[^\n]*)?(?:\n|\Z)"
 _LINE_END: Final = re.compile(_END)

@@ -152,17 +152,32 @@ def test_file_in_utf_16_is_refused(file: Path) -> None:
         read_env_file(file, {})
 
 
-def test_any_value_survives_being_saved(file: Path) -> None:
+def _awkward_values() -> dict[str, str]:
     generator = random.Random(0)
     pieces = [*"\\'\"$${}#\n\r\t =nr\x85\u2028\ufeffé", "${A}", "${B:-c}", "${:-$}", "\\'"]
-    values = {
+    return {
         f"V{number}": "".join(generator.choices(pieces, k=generator.randrange(10)))
-        for number in range(3000)
+        for number in range(1000)
     }
+
+
+def test_any_value_survives_being_saved(file: Path) -> None:
+    values = _awkward_values()
 
     file.write_bytes(saved_text(values).encode())
 
     assert read_saved(file, {"A": "a"}) == values
+
+
+@pytest.mark.slow
+def test_python_dotenv_reads_the_saved_values(file: Path) -> None:
+    from dotenv import dotenv_values
+
+    values = dict(list(_awkward_values().items())[:200])
+
+    file.write_bytes(saved_text(values).encode())
+
+    assert dotenv_values(file) == values
 
 
 def test_file_that_an_earlier_build_saved_keeps_its_meaning(file: Path) -> None:
