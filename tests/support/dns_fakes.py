@@ -8,7 +8,7 @@ from dnslib import EDNS0, RCODE, DNSRecord
 
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.dns.message import Question
-from waypost._server.api.dns.replies import LargeQuery, Replies
+from waypost._server.api.dns.replies import Alias, LargeQuery, Replies
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
 from waypost._server.catalog.rows import Row, pack
@@ -66,6 +66,12 @@ class FakeCatalog:
     def hides(self, name: str, scope: object) -> bool:
         return False
 
+    def has_service_below(self, name: str, scope: object) -> bool:
+        return any(each.endswith(f".{name}") for each in self.services)
+
+    def has_node_below(self, name: str, scope: object) -> bool:
+        return any(each.endswith(f".{name}") for each in self.nodes)
+
     def service_revision(self, name: str) -> int | None:
         return self.revisions.get(name)
 
@@ -111,6 +117,8 @@ class DnsApi:
             reply = self.replies.finish_large_query(
                 reply, at_once(self.replies.look_up_large(reply))
             )
+        if isinstance(reply, Alias):
+            return self.replies.finish_alias(data, reply, (), over_tcp=over_tcp)
         return self.replies.refuse(data, reply) if isinstance(reply, Question) else reply
 
 

@@ -264,6 +264,22 @@ async def test_lookups_do_not_postpone_the_refresh_of_a_dns_answer(agent: Runnin
     assert [each.checked_s for each in cache.entries_for(DNS_TOKEN_KEY)] == [before.checked_s]
 
 
+async def test_copy_of_a_cname_follows_its_target(
+    server: LocalServer, relay: Relay, agent: RunningAgent
+) -> None:
+    await server.register("shop", "a", host=NAME)
+    assert await agent.lookup("shop.service.consul") == [OLD, f"{NAME}."]
+    await server.register("web", "old", host=NEW)
+    cache = agent.agent._lookups.cache
+    await wait_until(
+        lambda: all(e.revision == server.node.revision for e in cache.entries_for(DNS_TOKEN_KEY)),
+        "the copies are refreshed",
+    )
+
+    await cut(relay, agent)
+    assert await agent.lookup("shop.service.consul") == [NEW, f"{NAME}."]
+
+
 async def test_unused_entries_follow_a_deployment(
     server: LocalServer, relay: Relay, agent: RunningAgent
 ) -> None:

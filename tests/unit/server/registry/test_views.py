@@ -114,6 +114,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
     "catalog.events": lambda v: v.catalog.events.latest,
     "nodes.entries": lambda v: v.catalog.nodes.entries,
+    "nodes.names": lambda v: v.catalog.nodes.names(),
     "nodes.spellings": lambda v: v.catalog.nodes.spellings(SECRET),
     "nodes.on": lambda v: v.catalog.nodes.on(SECRET),
     "nodes.has_any": lambda v: v.catalog.nodes.has_any(SECRET) and SECRET,

@@ -9,6 +9,6 @@ These modules do no I/O:
 
 ``large_queries`` builds the replies for large services in time slices. ``datagrams`` and
 ``connection`` implement the transports, and ``agent_queries`` answers agents. ``upstream`` resolves
-external names through the ``forwarder``. ``refused_queries`` reports refusals as a problem.
-``server`` ties everything together.
+external names through the ``forwarder``, and completes CNAME answers with ``alias_targets``.
+``refused_queries`` reports refusals as a problem. ``server`` ties everything together.
 """

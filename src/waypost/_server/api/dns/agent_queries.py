@@ -23,7 +23,6 @@ from waypost._server.api.dns.message import (
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.replies import (
     Alias,
-    LargeQuery,
     QueryResult,
     Replies,
 )
@@ -58,11 +57,11 @@ class AgentQueries:
         The reply is empty if the query should be ignored.
         """
         revision = self._registry.node.revision
-        lookup = await self._look_up(request, scope)
+        lookup = await self._large.reply(request.query, request.over_tcp, scope)
 
         reply: bytes | None
         if isinstance(lookup, Question | Alias):
-            if not request.may_forward and self._upstream.forwarder_for(lookup, sender):
+            if not request.may_forward and self._upstream.may_resolve(lookup, sender):
                 # The agent must repeat the query with ``may_forward`` set.
                 owner = self._upstream.owner_of_target(lookup)
                 return AgentReply(b"", owner=owner, needs_upstream=True)
@@ -79,29 +78,31 @@ class AgentQueries:
         if source is None:
             return AgentReply(reply, revision)
         answer, digest = source
-        if digest == request.digest:  # The agent's copy is up to date.
+        # A target in the registry's domains changes with the catalog and the grants, and the
+        # answer's digest does not show that.
+        has_internal_target = isinstance(lookup, Alias) and self._replies.is_internal(lookup)
+        if digest == request.digest and not has_internal_target:  # The agent's copy is up to date.
             return AgentReply(reply, revision, digest=digest)
 
         targets: dict[bytes, list[bytes]] = {}
         if isinstance(lookup, Alias):
             # The copy also needs the addresses to which its CNAME records point.
-            targets = await self._upstream.resolve_targets(lookup, sender)
-            if not targets:
+            found = await self._upstream.resolve_targets(lookup, sender)
+            if not found:
                 return AgentReply(reply, revision, digest=digest)
+
+            targets = {record: list(each.records) for record, each in found.items()}
+            if behind := sorted({name for each in found.values() for name in each.services}):
+                # The agent refreshes a copy when one of its services changes.
+                answer = msgspec.structs.replace(answer, services=(*answer.services, *behind))
+                records = sorted(record for each in targets.values() for record in each)
+                digest = digest_of(answer, records)
+                if digest == request.digest:
+                    return AgentReply(reply, revision, digest=digest)
 
         owner = self._owner_of(answer.services)
         copy = msgspec.msgpack.encode(AnswerCopy(answer, self._replies.recursion, targets))
         return AgentReply(reply, revision, digest=digest, copy=copy, owner=owner)
-
-    async def _look_up(self, request: AgentQuery, scope: DnsScope | None) -> QueryResult:
-        """Return the encoded reply, a name to resolve upstream, or None to ignore the query."""
-        lookup = self._replies.reply(request.query, request.over_tcp, scope)
-        if not isinstance(lookup, LargeQuery):
-            return lookup
-
-        built = asyncio.Queue[QueryResult]()
-        self._large.add(lookup, built.put_nowait)
-        return await built.get()
 
     async def _resolve_upstream(
         self, request: AgentQuery, lookup: Question | Alias, sender: str

@@ -21,7 +21,7 @@ class AnswerCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     recursion: int
     """The flag RA (recursion available) of the registry node's replies, or 0."""
     targets: dict[bytes, list[bytes]] = {}
-    """The records of the external name that each CNAME record points to, if the node has them."""
+    """The records of the name that each CNAME record points to, if the node has them."""
 
     def reply_to(
         self, data: bytes, question: Question, random: Callable[[], float], *, over_tcp: bool

@@ -1,5 +1,6 @@
 """The results of a lookup in the DNS zone, from which replies are encoded."""
 
+from collections.abc import Sequence
 from hashlib import blake2b
 
 import msgspec
@@ -54,6 +55,7 @@ class LargeAnswer(msgspec.Struct, frozen=True):
     steps: Steps[ZoneAnswer]
 
 
-def digest_of(answer: ZoneAnswer) -> bytes:
+def digest_of(answer: ZoneAnswer, target_records: Sequence[bytes] = ()) -> bytes:
     """Return a hash of an answer, by which a node recognizes an agent's copy."""
-    return blake2b(msgspec.msgpack.encode(answer), digest_size=16).digest()
+    encoded = msgspec.msgpack.encode(answer) + b"".join(target_records)
+    return blake2b(encoded, digest_size=16).digest()

@@ -15,6 +15,7 @@ from typing import Final
 
 from waypost._net.host_port import split_host_port
 from waypost._protocol.routing.rules import RoutingRule
+from waypost._server.api.dns.dotted_names import DottedNames
 from waypost._server.api.dns.names import read_host
 from waypost._server.catalog.rows import Row, pack
 from waypost._server.registry.namespaces import DnsScope
@@ -23,7 +24,7 @@ from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, ow
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Record, is_resolvable
+from waypost.model import AT_SITE, Record, is_resolvable
 
 INDEXED_MAX: Final = 50_000
 """The maximum number of instances for which the reverse lookup index is built.
@@ -43,6 +44,11 @@ class CatalogView:
         self._all_sites = reads.across_sites()
         """The view for lookups by service name, which also includes remote sites."""
         self._by_address = InstanceIndex(reads, _address_of)
+        self._dotted_services = DottedNames(
+            lambda: self._all_sites.catalog.service_names(),  # noqa: PLW0108
+            lambda: self.revision,
+        )
+        self._dotted_nodes = DottedNames(self._node_names, lambda: self.revision)
         self._own_revision = 0
         """A synthetic revision for the built-in ``consul`` service.
 
@@ -93,6 +99,27 @@ class CatalogView:
     def hides(self, name: str, scope: DnsScope | None) -> bool:
         """Return True if DNS clients may not see the service."""
         return name != OWN_SERVICE and not _visible_catalog(self._all_sites, scope).shows(name)
+
+    def has_service_below(self, name: str, scope: DnsScope | None) -> bool:
+        """Return True if the client may see a service such as "eu.NAME"."""
+        service, at, site = name.partition(AT_SITE)
+        return any(
+            not self.hides(below + at + site, scope) and self.service(below + at + site)
+            for below in self._dotted_services.below(service)
+        )
+
+    def has_node_below(self, name: str, scope: DnsScope | None) -> bool:
+        """Return True if the client may see a node such as "web-1.NAME"."""
+        if any(member.lower().endswith(f".{name}") for member in self._members()):
+            return True
+        return any(self._registered_name(below, scope) for below in self._dotted_nodes.below(name))
+
+    def _node_names(self) -> list[str]:
+        return [name.lower() for name in self._reads.catalog.nodes.names()]
+
+    def catch_up(self) -> bool:
+        """Return True if an earlier result of the two ``has_*_below`` methods may be wrong."""
+        return self._dotted_services.catch_up() | self._dotted_nodes.catch_up()
 
     def awaits_site(self, name: str) -> bool:
         """Return True if the name cannot be resolved until a remote site has been copied."""

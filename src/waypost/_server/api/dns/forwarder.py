@@ -28,6 +28,7 @@ from waypost._server.api.dns.message import (
     IN,
     LABEL_BYTES_MAX,
     NAME_BYTES_MAX,
+    NOERROR,
     NOTIMP,
     POINTER,
     QR,
@@ -39,6 +40,7 @@ from waypost._server.api.dns.message import (
     SERVFAIL,
     TC,
     A,
+    write_opt,
     write_record,
 )
 from waypost._server.tenants import SharedLimit, account_at, tenant_of
@@ -53,11 +55,15 @@ WAIT_S: Final = 2.0
 
 Clients that use glibc time out after 5 seconds by default, which leaves time to try two servers.
 """
+TARGET_RECORDS_MAX: Final = 256
+"""The most records that are copied for a CNAME's target. Copying them takes about 1 ms."""
 AT_ONCE_MAX: Final = 1_024
 """The maximum number of concurrent forwarded queries, which the networks share.
 
 Each query opens a socket, so the limit prevents the node from running out of file descriptors.
 """
+_SHARED_ADDRESSES: Final = ipaddress.ip_network("100.64.0.0/10")
+"""The range of RFC 6598, which Tailscale and some clouds use. ``is_private`` excludes it."""
 _LENGTH: Final = struct.Struct("!H")
 _FAILURES: Final = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
 
@@ -66,7 +72,7 @@ class Forwarder:
     """A client for the upstream DNS servers."""
 
     def __init__(self, servers: Sequence[tuple[str, int]]) -> None:
-        self._servers = servers
+        self.servers = servers
         self._waiting = SharedLimit(AT_ONCE_MAX)
 
     def reserve(self, sender: str, owner: str = "") -> Callable[[], None] | None:
@@ -97,7 +103,7 @@ class Forwarder:
         repeat the query over TCP.
         """
         failure: bytes | None = None
-        for server in self._servers:
+        for server in self.servers:
             answer = await _forward_to(server, data, end, over_tcp=over_tcp)
             if answer is not None and whole and is_cut(answer):
                 answer = await _forward_to(server, data, end, over_tcp=True) or answer
@@ -204,9 +210,10 @@ async def _by_tcp(host: str, port: int, query: bytes, end: int) -> bytes:
 # Resolving CNAME targets
 
 
-def write_question(name: bytes, kind: int) -> bytes:
+def write_question(name: bytes, kind: int, *, has_edns: bool = False) -> bytes:
     """Encode a recursive query with id 0. ``name`` must be in DNS wire format."""
-    return HEADER.pack(0, RD, 1, 0, 0, 0) + name + struct.pack("!HH", kind, IN)
+    opt = write_opt(NOERROR) if has_edns else b""
+    return HEADER.pack(0, RD, 1, 0, 0, has_edns) + name + struct.pack("!HH", kind, IN) + opt
 
 
 def read_records(reply: bytes, end: int) -> list[bytes]:
@@ -217,7 +224,7 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
     _, _, _, count, _, _ = HEADER.unpack_from(reply)
     records: list[bytes] = []
     at = end
-    for _ in range(count):
+    for _ in range(min(count, TARGET_RECORDS_MAX)):
         owner = _read_name(reply, at)
         if owner is None:
             return []
@@ -280,4 +287,7 @@ def may_forward_for(host: str) -> bool:
 
     Only clients with a private, loopback or link-local address may use forwarding.
     """
-    return ipaddress.ip_address(host.partition("%")[0]).is_private
+    address = ipaddress.ip_address(host.partition("%")[0])
+    if isinstance(address, ipaddress.IPv6Address):
+        address = address.ipv4_mapped or address
+    return address.is_private or address in _SHARED_ADDRESSES

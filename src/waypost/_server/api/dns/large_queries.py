@@ -12,6 +12,7 @@ from typing import Final
 
 from waypost._server.api.dns.message import SERVFAIL
 from waypost._server.api.dns.replies import Alias, DatedAnswer, LargeQuery, QueryResult, Replies
+from waypost._server.registry.namespaces import DnsScope
 from waypost._server.runtime.chunking import cooperatively, in_slices
 
 log = logging.getLogger("waypost.api.dns")
@@ -54,6 +55,16 @@ class LargeQueries:
 
         self._waiting.setdefault(query.key, []).append((query, deliver))
         self._bytes += _size_of(query)
+
+    async def reply(self, data: bytes, over_tcp: bool, scope: DnsScope | None) -> QueryResult:
+        """Return the result of ``Replies.reply``, after waiting for it if the service is large."""
+        result = self._replies.reply(data, over_tcp, scope)
+        if not isinstance(result, LargeQuery):
+            return result
+
+        built = asyncio.Queue[QueryResult]()
+        self.add(result, built.put_nowait)
+        return await built.get()
 
     async def _answer_all(self) -> None:
         while self._waiting:

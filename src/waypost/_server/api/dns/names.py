@@ -81,6 +81,10 @@ class OfService(msgspec.Struct, frozen=True, gc=False):
     """
 
     candidates: tuple[Candidate, ...]
+    is_branch: bool = False
+    """True if the grammar has longer names that end in this one, whatever the catalog holds."""
+    ends: tuple[Candidate, ...] = ()
+    """The name is above that of every service whose name ends in a dot and one of these."""
 
 
 class OfNode(msgspec.Struct, frozen=True, gc=False):
@@ -198,7 +202,33 @@ class Names:
             case [label, b"addr"] if _HEX.fullmatch(label):
                 return OfAddress(bytes.fromhex(label.decode()))
             case _:  # ``_service`` parses the site itself, so it gets the whole name.
-                return self._service(b".".join(parts).decode(errors="replace"))
+                return self._service_or_branch(b".".join(parts).decode(errors="replace"), rest)
+
+    def _service_or_branch(self, name: str, without_site: Labels) -> Meaning:
+        """Interpret a name that can be a service, and can also be the end of a longer name."""
+        match without_site:
+            # These are the ends of "SITE.dc", "NAMESPACE.ns.SITE" and "_NAME._TAG", and of a
+            # name with a namespace to which a template has appended ".service".
+            case [b"dc" | b"ns"] | [b"ns", b"service"]:
+                is_branch = True
+            case [_, b"ns", b"service"] | [b"service", _, b"ns", b"service"]:
+                is_branch = True
+            case [tag] | [tag, b"service"] | [tag, _, b"ns"] | [tag, b"service", _, b"ns"]:
+                is_branch = tag.startswith(b"_")
+            case _:
+                is_branch = False
+
+        meaning = self._service(name)
+        if not isinstance(meaning, OfService):
+            return Branch() if is_branch else meaning
+
+        ends: list[Candidate] = []
+        if not name.startswith("_"):  # The underscore marks the start of a service's name.
+            ends += (each for each in meaning.candidates if not each.tag)
+            # "orders._tcp" is above "_eu.orders._tcp".
+            if "._" in name and isinstance(as_srv := self._service(f"_{name}"), OfService):
+                ends += as_srv.candidates
+        return OfService(meaning.candidates, is_branch, tuple(ends))
 
     def _split_site(self, parts: Labels) -> tuple[Labels, bytes]:
         """Return the labels before a final "SITE" or "SITE.dc", and that site.

@@ -20,13 +20,14 @@ from waypost._server.api.dns.message import (
     QUESTION_AT,
     RA,
     REFUSED,
+    TO_QUESTION,
     A,
     Bad,
+    Labels,
     Question,
     read_query,
     write_bad,
 )
-from waypost._server.api.dns.record_order import put_in_order
 from waypost._server.api.dns.reply_cache import STALE_PER_INSTANCE_S, ReplyCache, Stamp
 from waypost._server.api.dns.zone import Zone
 from waypost._server.api.dns.zone_data import ZoneData
@@ -41,21 +42,37 @@ The target follows the compressed owner name, the type, the class, the TTL and t
 
 
 class Alias(msgspec.Struct, frozen=True, gc=False):
-    """A CNAME answer whose external target must be resolved upstream."""
+    """A CNAME record that answers a query for addresses, and needs the records of its target."""
 
     question: Question
     record: bytes
     answer: ZoneAnswer
     """The answer from which ``record`` was chosen."""
+    scope: DnsScope | None
 
     @property
     def target(self) -> bytes:
         """The CNAME's target name in wire format."""
         return self.record[_ALIAS_DATA_AT:]
 
+    @property
+    def ttl_s(self) -> int:
+        """The TTL of the CNAME record."""
+        return int.from_bytes(self.record[_ALIAS_DATA_AT - 6 : _ALIAS_DATA_AT - 2])
+
+    @property
+    def labels(self) -> Labels:
+        """The labels of the target name."""
+        labels: list[bytes] = []
+        rest = self.target
+        while length := rest[0]:
+            labels.append(rest[1 : 1 + length])
+            rest = rest[1 + length :]
+        return tuple(labels)
+
 
 QueryResult = bytes | Question | Alias | None
-"""The encoded reply, a name to resolve upstream first, or None if the query should be ignored."""
+"""The encoded reply, a name to resolve first, or None if the query should be ignored."""
 
 
 class LargeQuery(msgspec.Struct, frozen=True, gc=False):
@@ -87,7 +104,7 @@ class Replies:
 
     - None: ignore the message.
     - ``Question``: forward the query to an upstream server.
-    - ``Alias``: resolve the target upstream, and then call ``finish_alias``.
+    - ``Alias``: resolve the target, and then call ``finish_alias``.
     - ``LargeQuery``: run the steps of ``look_up_large``, and then call ``finish_large_query``.
     """
 
@@ -108,12 +125,9 @@ class Replies:
         self._lookup_log = lookup_log or LookupLog()
         self._now_s = now_s
         self._zone = zone
-        self._own_domains = zone.names.ends
-        """The registry's domains in wire format."""
         self._random = random
         self.recursion = RA if forwards else 0
         """The RA (recursion available) flag of all replies, or 0."""
-        self._forwards = forwards
         self.cache = ReplyCache(catalog, zone, now_s)
 
     def reply(
@@ -124,7 +138,7 @@ class Replies:
         if cached is not None:
             if cached.answer.services not in self._lookup_log.found:
                 self._lookup_log.record(cached.answer, scope)
-            return self._encode_cached(data, cached)
+            return self._encode_cached(data, cached, scope)
 
         question = read_query(data)
         if question is None:
@@ -151,6 +165,11 @@ class Replies:
             return None
         cached.digest = cached.digest or digest_of(cached.answer)
         return cached.answer, cached.digest
+
+    def services_of(self, data: bytes, over_tcp: bool, scope: DnsScope | None) -> tuple[str, ...]:
+        """Return the services behind a query that ``reply`` has just answered."""
+        cached = self.cache.peek(data, over_tcp, scope)
+        return () if cached is None else cached.answer.services
 
     def refuse_any(self, data: bytes) -> bytes | None:
         """Return a reply that depends only on the query, or None to ignore the message."""
@@ -179,16 +198,20 @@ class Replies:
             yield  # Let the caller pause before it encodes the reply.
         return DatedAnswer(answer, stamp)
 
-    def cached_large_reply(self, query: LargeQuery) -> bytes | None:
+    def cached_large_reply(self, query: LargeQuery) -> bytes | Alias | None:
         """Return the reply to a query if it has been cached meanwhile."""
         cached = self.cache.find(query.data, query.over_tcp, query.scope)
-        return None if cached is None else self._encode_cached(query.data, cached)
+        return None if cached is None else self._encode_cached(query.data, cached, query.scope)
 
     def finish_large_query(self, query: LargeQuery, answer: DatedAnswer) -> bytes | Alias:
         """Return the reply to a query, given the answer for any query with the same key."""
         return self._build_reply(query.data, query.question, query.over_tcp, query.scope, answer)
 
-    # Queries that need an upstream server
+    # Aliases
+
+    def is_internal(self, alias: Alias) -> bool:
+        """Return True if the target of an alias is in the registry's domains."""
+        return self._zone.names.count_domain_labels(alias.labels) > 0
 
     def finish_alias(
         self,
@@ -214,19 +237,10 @@ class Replies:
         scope: DnsScope | None,
         dated: DatedAnswer,
     ) -> bytes | Alias:
-        """Encode and cache the reply, or return an ``Alias`` if it needs an upstream query."""
+        """Encode and cache the reply, or return an ``Alias`` if it must be completed."""
         answer = dated.answer
         if not answer.is_ours:  # The answer is REFUSED or SERVFAIL, which is never cached.
             return self._encode_uncached(data, question, answer)
-
-        # If the client wants an address but the answer has CNAME records, choose one of them. If
-        # its target is external, the upstream servers can supply the address.
-        has_cname_records = answer.takes_one  # Only CNAME records are limited to one per reply.
-        if has_cname_records and self._forwards and question.kind in (A, AAAA):
-            chosen = put_in_order(answer.items, self._random)[0]
-            alias = Alias(question, chosen.record, answer)
-            if question.wants_recursion and not alias.target.endswith(self._own_domains):
-                return alias
 
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         stamp = dated.stamp
@@ -237,9 +251,11 @@ class Replies:
         cached.add_order(self._random, self.recursion)
 
         self.cache.store(data, over_tcp, scope, cached, stamp)
-        return self._encode_cached(data, cached)
+        return self._encode_cached(data, cached, scope)
 
-    def _encode_cached(self, data: bytes, cached: CachedReply) -> bytes:
+    def _encode_cached(
+        self, data: bytes, cached: CachedReply, scope: DnsScope | None
+    ) -> bytes | Alias:
         """Return the cached reply to a query, using the next permutation of its records."""
         # The query was about a service, but the lookup found no instance to examine.
         is_unknown_service = cached.answer.services and not cached.answer.considered
@@ -251,8 +267,22 @@ class Replies:
             cached.add_order(self._random, self.recursion)
         orders = cached.orders
         head, tail = orders[cached.served_count % len(orders)]
+        if cached.answer.takes_one and (alias := self._alias_in(tail, cached, scope)):
+            return alias
         # The id and the question come from this query, which preserves the case of its name.
         return data[:ID_BYTES] + head + data[QUESTION_AT : cached.question_end] + tail
+
+    def _alias_in(self, tail: bytes, cached: CachedReply, scope: DnsScope | None) -> Alias | None:
+        """Return the CNAME record with which ``tail`` begins, if it must be completed."""
+        question = cached.question
+        has_record = tail.startswith(TO_QUESTION)  # A very long name may not fit in the reply.
+        if question.kind not in (A, AAAA) or not has_record:
+            return None
+
+        target_bytes = int.from_bytes(tail[_ALIAS_DATA_AT - 2 : _ALIAS_DATA_AT])
+        alias = Alias(question, tail[: _ALIAS_DATA_AT + target_bytes], cached.answer, scope)
+        # A resolver that asks for no recursion looks up external names itself.
+        return alias if question.wants_recursion or self.is_internal(alias) else None
 
     def _encode_uncached(
         self, data: bytes, question: Question, answer: ZoneAnswer, *, over_tcp: bool = False

@@ -1,7 +1,7 @@
 """Listen for DNS queries over UDP and TCP on one port.
 
 ``Replies`` answers most queries at once. The others go to ``LargeQueries`` if the service has very
-many instances, and to ``Upstream`` if a name outside the registry's domains must be resolved.
+many instances, and to ``Upstream`` if an external name or the target of a CNAME must be resolved.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ from waypost._os.log_limit import LogLimit
 from waypost._os.rng import random
 from waypost._protocol.access.credentials import DNS, AuthMode
 from waypost._server.api.dns.agent_queries import AgentQueries
+from waypost._server.api.dns.alias_targets import AliasTargets
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.datagrams import Address, Datagrams, Send
@@ -85,14 +86,14 @@ class DnsServer:
         other_sites = registry.unfiltered.site_names[1:]  # The first is this site.
         self._zone = Zone(self._catalog_view, settings, random, other_sites, self._log_refusal)
         self._refused = RefusedQueries(registry.node, self._zone, self._catalog_view)
-        forwarder = Forwarder(settings.forward) if settings.forward else None
+        forwarder = Forwarder(settings.forward)
 
         self._replies = Replies(
             self._catalog_view,
             self._zone,
             random,
             time.monotonic,
-            forwards=forwarder is not None,
+            forwards=bool(settings.forward),
             lookup_log=LookupLog(
                 registry.connection_tracker.clients.dns.lookups, self._note_unknown
             ),
@@ -107,8 +108,9 @@ class DnsServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
         self._large = LargeQueries(self._replies, self._tasks)
+        targets = AliasTargets(self._replies, self._large, forwarder, self._counts)
         self._upstream = Upstream(
-            forwarder, self._replies, self._counts, self._tasks, self._owner_of
+            forwarder, targets, self._replies, self._counts, self._tasks, self._owner_of
         )
         self.agent_queries = AgentQueries(
             registry, self._replies, self._large, self._upstream, self._counts, self._owner_of
@@ -151,8 +153,13 @@ class DnsServer:
             asyncio.get_running_loop().add_reader(datagrams, datagrams.on_readable)
         self._registry.metrics.add(self._counts.metrics)
         self._registry.node.problems.add(self._refused.problems, is_private=True)
-        self._registry.node.on_tick.append(self._replies.cache.expire)
+        self._registry.node.on_tick.append(self._expire_replies)
         return address
+
+    def _expire_replies(self) -> None:
+        self._replies.cache.expire()
+        if self._catalog_view.catch_up():
+            self._replies.cache.forget()
 
     async def _bind(self) -> tuple[str, int]:
         for _ in range(_BIND_ATTEMPTS):

@@ -1,25 +1,23 @@
-"""Complete the DNS replies that need an upstream server.
+"""Build the DNS replies that may have to wait for another name server.
 
 There are two kinds of such *lookups*. A ``Question`` asks for a name outside the registry's
-domains, and is forwarded as it is. An ``Alias`` is an answer whose CNAME record points to such a
-name, because an instance was registered with a host name. The upstream records for that *target*
-are appended to the CNAME record.
+domains, and is forwarded as it is. An ``Alias`` is a CNAME record, to which the records from
+``alias_targets`` are appended.
 """
 
 import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from msgspec import structs
+
 from waypost._os.rng import random
+from waypost._server.api.dns.alias_targets import AliasTargets, Completion
 from waypost._server.api.dns.datagrams import Send
 from waypost._server.api.dns.forwarder import (
     Forwarder,
     as_ours,
-    has_failed,
-    is_cut,
     may_forward_for,
-    read_records,
-    write_question,
 )
 from waypost._server.api.dns.message import (
     PAYLOAD_MAX,
@@ -34,6 +32,7 @@ from waypost._server.api.dns.replies import (
     Alias,
     Replies,
 )
+from waypost._server.runtime.scheduler import ACCOUNT
 
 _TARGETS_MAX: Final = 8
 """The number of CNAME targets in an agent's copy of an answer. Each costs an upstream query."""
@@ -46,29 +45,30 @@ class Upstream:
 
     def __init__(
         self,
-        forwarder: Forwarder | None,
+        forwarder: Forwarder,
+        targets: AliasTargets,
         replies: Replies,
         counts: DnsMetrics,
         tasks: set[asyncio.Task[None]],
         owner_of: Callable[[tuple[str, ...]], str],
     ) -> None:
-        """Create the client. ``forwarder`` is None if no upstream server is configured.
+        """Create the client.
 
         Each forwarded query is in ``tasks`` while it runs. ``owner_of`` returns the identity that
         has registered some services. The queries for their targets count toward its limit.
         """
         self._forwarder = forwarder
+        self._targets = targets
         self._replies = replies
         self._counts = counts
         self._tasks = tasks
         self._owner_of = owner_of
 
-    def forwarder_for(self, lookup: Question | Alias, sender: str) -> Forwarder | None:
-        """Return the forwarder, or None if a query must not go upstream."""
-        question = lookup.question if isinstance(lookup, Alias) else lookup
-        if question.wants_recursion and may_forward_for(sender):
-            return self._forwarder
-        return None
+    def may_resolve(self, lookup: Question | Alias, sender: str) -> bool:
+        """Return False if a lookup must be refused. Everyone may resolve a registered name."""
+        if isinstance(lookup, Alias):
+            return True
+        return bool(self._forwarder.servers) and lookup.wants_recursion and may_forward_for(sender)
 
     def owner_of_target(self, lookup: Question | Alias) -> str:
         """Return the identity that registered an alias's service, or "" for a plain question."""
@@ -79,24 +79,20 @@ class Upstream:
     ) -> None:
         """Resolve a lookup in a task, or reply at once if it must not go upstream."""
         question = lookup.question if isinstance(lookup, Alias) else lookup
-        forwarder = self.forwarder_for(lookup, sender)
-        if forwarder is None:
-            if isinstance(lookup, Alias):  # Send only the CNAME record.
-                send(self._replies.finish_alias(data, lookup, (), over_tcp=over_tcp))
-            else:
-                send(self._replies.refuse(data, question, REFUSED))
+        if not self.may_resolve(lookup, sender):
+            send(self._replies.refuse(data, question, REFUSED))
             return
 
-        release = forwarder.reserve(sender, self.owner_of_target(lookup))
+        release = self._forwarder.reserve(sender, self.owner_of_target(lookup))
         if release is None:  # Too many queries are waiting for the upstream servers.
             send(self._replies.refuse(data, question, SERVFAIL))
             return
 
-        self._counts.forwarded += 1
         if isinstance(lookup, Alias):
-            pending = self._answer_alias(forwarder, data, lookup, send, over_tcp=over_tcp)
+            pending = self._answer_alias(data, lookup, send, over_tcp=over_tcp)
         else:
-            pending = self._answer_question(forwarder, data, lookup, send, over_tcp=over_tcp)
+            self._counts.forwarded += 1
+            pending = self._answer_question(data, lookup, send, over_tcp=over_tcp)
 
         task = asyncio.get_running_loop().create_task(pending)
         task.add_done_callback(lambda _: release())
@@ -104,10 +100,10 @@ class Upstream:
         task.add_done_callback(self._tasks.discard)
 
     async def _answer_question(
-        self, forwarder: Forwarder, data: bytes, question: Question, send: Send, *, over_tcp: bool
+        self, data: bytes, question: Question, send: Send, *, over_tcp: bool
     ) -> None:
         """Forward the client's query, and send the upstream reply."""
-        reply = await forwarder.forward(data, question.end, over_tcp=over_tcp)
+        reply = await self._forwarder.forward(data, question.end, over_tcp=over_tcp)
         if reply is None:
             send(self._replies.refuse(data, question, SERVFAIL))
         elif over_tcp or len(reply) <= PAYLOAD_MAX:
@@ -115,49 +111,45 @@ class Upstream:
         else:
             send(write_truncated(as_ours(reply)))
 
-    async def _answer_alias(
-        self, forwarder: Forwarder, data: bytes, alias: Alias, send: Send, *, over_tcp: bool
-    ) -> None:
+    async def _answer_alias(self, data: bytes, alias: Alias, send: Send, *, over_tcp: bool) -> None:
         """Resolve the alias's target, and send the CNAME record with the target's records."""
-        query = write_question(alias.target, alias.question.kind)
-        reply = await forwarder.forward(query, len(query), over_tcp=over_tcp, whole=True)
-        if reply is None or has_failed(reply):
+        ACCOUNT.set(self.owner_of_target(alias))  # The owners share the resolver's threads.
+        found = await self._targets.complete(alias, over_tcp=over_tcp)
+        if found is None:
             # The target may exist, so report a temporary failure.
             send(self._replies.refuse(data, alias.question, SERVFAIL))
             return
 
-        records = read_records(reply, len(query))
         send(
             self._replies.finish_alias(
-                data, alias, records, over_tcp=over_tcp, is_cut=is_cut(reply)
+                data, alias, found.records, over_tcp=over_tcp, is_cut=found.is_cut
             )
         )
 
-    async def resolve_targets(self, chosen: Alias, sender: str) -> dict[bytes, list[bytes]]:
+    async def resolve_targets(self, chosen: Alias, sender: str) -> dict[bytes, Completion]:
         """Resolve a weighted sample of all CNAME records in the answer that ``chosen`` is from.
 
         An agent stores the result with its copy of the answer, to serve it during an outage.
 
-        Return the upstream records of each target, keyed by the encoded CNAME record. Targets that
-        cannot be resolved in time are omitted.
+        The keys are the encoded CNAME records. Targets that cannot be resolved in time are omitted.
         """
-        forwarder = self.forwarder_for(chosen, sender)
-        targets = dict[bytes, list[bytes]]()
+        owner = self.owner_of_target(chosen)
+        targets = dict[bytes, Completion]()
 
         async def resolve(record: bytes) -> None:
-            if forwarder is None:
-                return
-            release = forwarder.reserve(sender, self.owner_of_target(chosen))
+            release = self._forwarder.reserve(sender, owner)
             if release is None:
                 return
 
-            alias = Alias(chosen.question, record, chosen.answer)
-            query = write_question(alias.target, alias.question.kind)
+            ACCOUNT.set(owner)
+            alias = structs.replace(chosen, record=record)
             try:
                 async with asyncio.timeout(_TARGETS_S):
-                    reply = await forwarder.forward(query, len(query), over_tcp=False, whole=True)
-                    if reply is not None and not has_failed(reply):
-                        targets[record] = read_records(reply, len(query))
+                    # The copy also serves TCP, so it needs more records than fit in a datagram.
+                    over_tcp = self._replies.is_internal(alias)
+                    found = await self._targets.complete(alias, over_tcp=over_tcp)
+                    if found is not None and found.is_known:
+                        targets[record] = found
             except TimeoutError:
                 pass
             finally:

@@ -3,7 +3,8 @@
 A service name exists only while it has a usable instance. If all instances are critical, starting
 or draining, or there are none, the result is NXDOMAIN. If no instance has an address of the
 requested family, the result is NOERROR without answers. Both include the SOA record, whose TTL
-controls negative caching (RFC 2308).
+controls negative caching (RFC 2308). A name above one that the client can look up never gets
+NXDOMAIN, because that would deny the names below it too (RFC 8020).
 
 A node that has been out of contact with the cluster for ``NEGATIVE_AGE_MS_MAX`` returns SERVFAIL
 instead of NXDOMAIN, so that resolvers try the next server. It keeps serving positive answers
@@ -31,6 +32,7 @@ from waypost._protocol.routing.offers import candidate_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.dns import message
 from waypost._server.api.dns.answers import DnsRecord, LargeAnswer, ZoneAnswer
+from waypost._server.api.dns.cached_reply import MANY
 from waypost._server.api.dns.message import (
     ANY,
     NOERROR,
@@ -44,6 +46,7 @@ from waypost._server.api.dns.message import (
     TO_QUESTION,
     TXT,
     Question,
+    write_name,
     write_record,
     write_soa,
     write_texts,
@@ -73,11 +76,12 @@ from waypost._server.api.dns.records import (
 )
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone_data import ZoneData
+from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.namespaces import DnsScope, full_name
 from waypost._server.registry.reads.offers import offers_for, sample_of
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import Steps, at_once
-from waypost.model import Record, dotted_name
+from waypost.model import Record, dotted_name, is_resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 """The maximum age of this node's data for which the node may still answer NXDOMAIN.
@@ -185,8 +189,8 @@ class Zone:
         self, question: Question, meaning: Meaning, scope: DnsScope | None
     ) -> ZoneAnswer | LargeAnswer | None:
         match meaning:
-            case OfService(candidates):
-                return self._service(question, candidates, scope)
+            case OfService():
+                return self._service(question, meaning, scope)
             case OfNode(name):
                 return self._node(question, name, scope)
             case OfAddress(address):
@@ -212,12 +216,13 @@ class Zone:
     # Services
 
     def _service(
-        self, question: Question, candidates: tuple[Candidate, ...], scope: DnsScope | None
+        self, question: Question, meaning: OfService, scope: DnsScope | None
     ) -> ZoneAnswer | LargeAnswer:
         """Answer for the first candidate that is registered and that the client may see.
 
         The candidates are the services that the DNS name can mean, in order of preference.
         """
+        candidates = meaning.candidates
         hidden: list[str] = []
         if scope is not None:
             candidates, hidden = self._split_by_visibility(candidates, scope)
@@ -231,13 +236,25 @@ class Zone:
             if registered is not None:
                 break
         else:  # No visible candidate is registered.
+            if self._is_above_a_service(meaning, scope):
+                services = () if meaning.is_branch else names
+                return self._negative(question, NOERROR, services=services, depends_on_all=True)
             if hidden:
                 self._on_hidden(hidden)
                 return ZoneAnswer(REFUSED, is_ours=False)
-            return self._negative(question, NXDOMAIN, services=names)
+            return self._negative(question, NXDOMAIN, services=names, depends_on_all=True)
 
-        steps = self._instances(question, candidate, names)
+        steps = self._instances(question, meaning, candidate, names, scope)
         return LargeAnswer(names, steps) if len(registered) > LARGE else at_once(steps)
+
+    def _is_above_a_service(self, meaning: OfService, scope: DnsScope | None) -> bool:
+        """Return True if a name is the end of a longer one. Hidden services do not count."""
+        if meaning.is_branch:
+            return True
+        ends = list(meaning.ends)
+        if scope is not None:
+            ends = [_with_full_name(each, scope) for each in ends]
+        return any(self._catalog.has_service_below(each.service, scope) for each in ends)
 
     def _split_by_visibility(
         self, candidates: tuple[Candidate, ...], scope: DnsScope
@@ -250,7 +267,12 @@ class Zone:
         return visible, hidden
 
     def _instances(
-        self, question: Question, candidate: Candidate, names: tuple[str, ...]
+        self,
+        question: Question,
+        meaning: OfService,
+        candidate: Candidate,
+        names: tuple[str, ...],
+        scope: DnsScope | None,
     ) -> Steps[ZoneAnswer]:
         """Build the answer from the instances that exist when the first step runs.
 
@@ -271,7 +293,13 @@ class Zone:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = yield from self._service_answer(question, records, rule, ttl_s)
         else:
-            answer = self._negative(question, NXDOMAIN)
+            is_branch = self._is_above_a_service(meaning, scope)
+            if tag and not is_branch:
+                is_branch = yield from _has_tag_below(rows, tag)
+            # Another service can appear below the name, but a large answer is too costly to
+            # rebuild after every change.
+            code = NOERROR if is_branch else NXDOMAIN
+            answer = self._negative(question, code, depends_on_all=len(rows) <= MANY)
 
         answer = msgspec.structs.replace(answer, services=names, considered=len(rows))
         return self._servfail_if_incomplete(answer)
@@ -368,12 +396,16 @@ class Zone:
 
     def _node(self, question: Question, name: str, scope: DnsScope | None) -> ZoneAnswer:
         """Answer with a machine's addresses, and with its metadata as TXT records."""
-        hosts = map(read_host, self._catalog.hosts_of_node(name, scope))
+        hosts = list(map(read_host, self._catalog.hosts_of_node(name, scope)))
         shares = {host: 1.0 for host in hosts if isinstance(host, bytes)}
-        if not shares:
-            return self._negative(question, NXDOMAIN, depends_on_all=True)
-
         ttl_s = self._settings.ttl_s
+        if not shares:
+            by_name = {write_name(host): 1.0 for host in hosts if isinstance(host, tuple)}
+            if not by_name and not self._catalog.has_node_below(name, scope):
+                return self._negative(question, NXDOMAIN, depends_on_all=True)
+            aliases = alias_records(question, by_name, ttl_s)
+            return self._positive(question, aliases, depends_on_all=True, takes_one=True)
+
         items = address_records(question, shares, ttl_s)
         texts = [
             write_record(TO_QUESTION, TXT, ttl_s, write_texts(f"{key}={value}".encode()))
@@ -424,6 +456,17 @@ class Zone:
                 if name
             )
         return self._positive(question, items, depends_on_all=True)
+
+
+def _has_tag_below(rows: list[Row], tag: str) -> Steps[bool]:
+    """Return True if a usable instance has a tag such as "v1.TAG"."""
+    end = f".{tag}"
+    for row in rows:
+        yield
+        record = unpack(row)
+        if is_resolvable(record) and any(t.lower().endswith(end) for t in record.instance.tags):
+            return True
+    return False
 
 
 def _with_full_name(candidate: Candidate, scope: DnsScope) -> Candidate:

@@ -52,6 +52,14 @@ class ZoneData(Protocol):
         """Return True if DNS must not reveal anything about a service, even whether it exists."""
         ...
 
+    def has_service_below(self, name: str, scope: DnsScope | None) -> bool:
+        """Return True if the client may see a service such as "eu.NAME"."""
+        ...
+
+    def has_node_below(self, name: str, scope: DnsScope | None) -> bool:
+        """Return True if the client may see a node such as "web-1.NAME"."""
+        ...
+
     def service_revision(self, name: str) -> int | None:
         """Return the revision of a service's latest change, or None if it has no instances."""
         ...

@@ -116,6 +116,10 @@ class NodeTable:
             known = Arrivals(known.revision, (*known.services, service))
         self.arrivals[name] = known
 
+    def names(self) -> list[NodeName]:
+        """Return the registered nodes, and those that only instances name."""
+        return [*self.entries, *(name for name in self._instances if name not in self.entries)]
+
     def spellings(self, folded: NodeName) -> list[NodeName]:
         """Return the known nodes whose lowercase name equals ``folded``, best match first.
 

@@ -85,6 +85,9 @@ class FilteredNodes:
     def entries(self) -> Mapping[NodeName, NodeEntry]:
         return _VisibleEntries(self._whole.entries, self._visibility.shows_node)
 
+    def names(self) -> list[NodeName]:
+        return list(filter(self._visibility.shows_node, self._whole.names()))
+
     def spellings(self, folded: NodeName) -> list[NodeName]:
         return list(filter(self._visibility.shows_node, self._whole.spellings(folded)))
 

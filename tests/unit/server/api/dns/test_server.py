@@ -395,7 +395,7 @@ async def test_oversized_forwarded_reply_is_truncated() -> None:
         assert (reply.header.tc, reply.rr) == (1, [])
 
 
-async def test_cname_is_resolved_only_with_an_upstream() -> None:
+async def test_cname_is_resolved_by_the_upstream() -> None:
     zone = {
         "www.example.org.": "www.example.org 60 CNAME edge.example.org\n"
         "edge.example.org 30 A 192.0.2.7\nedge.example.org 30 A 192.0.2.8"
@@ -403,11 +403,9 @@ async def test_cname_is_resolved_only_with_an_upstream() -> None:
     async with (
         upstream(zone) as (other, address),
         running_dns(dns=DnsSettings(forward=(address,))) as dns,
-        running_dns() as alone,
     ):
-        for each in (dns, alone):
-            await each.register("ext", "a", "www.example.org")
-            await each.register("own", "a", "ext.service.waypost")
+        await dns.register("ext", "a", "www.example.org")
+        await dns.register("own", "a", "ext.service.waypost")
         chain = ["192.0.2.7", "192.0.2.8", "edge.example.org.", "www.example.org."]
 
         reply = await dns.query("ext.service.waypost")
@@ -417,12 +415,9 @@ async def test_cname_is_resolved_only_with_an_upstream() -> None:
             "www.example.org.",
             "edge.example.org.",
         }
-        reader, writer = await asyncio.open_connection(*dns.address)
-        writer.write(frame(bytes(DNSRecord.question("own.service.waypost").pack())))
-        assert answer_texts(await read_reply(reader)) == ["ext.service.waypost."]
-        writer.close()
-        assert other.requests == ["www.example.org."]
-        assert answer_texts(await alone.query("ext.service.waypost")) == ["www.example.org."]
+        own = answer_texts(await dns.query("own.service.waypost"))
+        assert own == sorted([*chain, "ext.service.waypost."])
+        assert other.requests == ["www.example.org."] * 2
 
 
 @given(st.binary(max_size=120), st.integers(0, 3))
