@@ -186,7 +186,8 @@ def force(recovery: Recovery) -> None:
 
 def _retained_state(recovery: Recovery) -> Catalog:
     """Return the catalog after the last retained entry."""
-    directory, boot = recovery.source.directory, recovery.source.boot
+    directory = recovery.source.directory
+    boot = recovery.source.boot
     intact = {each.index: each.file for each in directory.snapshots if not each.damage}
     disk = ReadOnlyDisk(Path(directory.path))
     return catalog_at(disk, intact.get(boot.snap.index, ""), boot, recovery.last)
