@@ -2,10 +2,13 @@
 
 import re
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from waypost._os.renewable import Renewable
 from waypost._protocol.durations import parse_duration
 from waypost.errors import none_of
+from waypost.model import is_malformed_ipv4
 
 if TYPE_CHECKING:
     import ssl
@@ -75,12 +78,18 @@ def _parse_url_path(text: str) -> str:
 
 
 def _parse_host_pattern(text: str) -> str:
-    if not re.fullmatch(_HOST_PATTERN_REGEX, text.lower()):
+    if not re.fullmatch(_HOST_PATTERN_REGEX, text.lower()) or is_malformed_ipv4(text):
         raise ValueError(
             f"{text!r} is not a host name. Write shop.example.com or '*.example.com', without a "
             "scheme or a port."
         )
     return text.lower().removesuffix(".")
+
+
+def _parse_certificates(path: str) -> "Callable[[], ssl.SSLContext]":
+    context = Renewable([path], partial(_load_certificates, path))
+    context.current()  # Report an unusable file now.
+    return context.current
 
 
 def _load_certificates(path: str) -> "ssl.SSLContext":
@@ -135,5 +144,5 @@ DURATION: Final = ValueType("duration", parse_duration)
 PAIR: Final = ValueType("key=value", parse_pair, dict)
 URL_PATH: Final = ValueType("path", _parse_url_path)
 HOST_PATTERN: Final = ValueType("name", _parse_host_pattern)
-CERTIFICATES: Final = ValueType("file", _load_certificates, is_path=True)
-"""The parser returns a TLS context that trusts the certificates in a file."""
+CERTIFICATES: Final = ValueType("file", _parse_certificates, is_path=True)
+"""The parser returns a function for a TLS context that trusts what a file has at that time."""

@@ -1,11 +1,12 @@
 """Keeps a value, such as a TLS context, up to date with the files from which it is loaded."""
 
-import logging
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final, Generic, TypeVar
 
-log: Final = logging.getLogger("waypost")
+from waypost._os.safe_logging import SafeLogger
+
+log: Final = SafeLogger("waypost")
 _T = TypeVar("_T")
 
 

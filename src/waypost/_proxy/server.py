@@ -3,7 +3,7 @@
 import asyncio
 import ssl
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import cache, partial
 from time import monotonic
@@ -37,13 +37,17 @@ class Proxy:
         upstreams: Sequence[Upstream],
         balancer: Balancer,
         allowed_hosts: Sequence[str] = (),
-        tls_context: ssl.SSLContext | None = None,
+        tls_context: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
-        """Store the settings. By default, instances are verified with the system's CAs."""
+        """Store the settings.
+
+        ``tls_context`` is called for each new connection. By default, instances are verified with
+        the system's CAs.
+        """
         self._upstreams = upstreams
         self._router = router_of(balancer)
         self._allowed_hosts = allowed_hosts
-        self._tls_context = cache(lambda: tls_context or _system_context())
+        self._tls_context = tls_context or cache(_system_context)
         self._ports: list[LocalPort] = []
         self._stopping = Future[None]()
         self._thread = threading.Thread(target=self._run, name="waypost proxy", daemon=True)

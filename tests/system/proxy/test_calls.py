@@ -3,6 +3,7 @@
 import asyncio
 import ssl
 from collections.abc import AsyncIterator
+from functools import partial
 from math import inf
 from pathlib import Path
 
@@ -14,6 +15,7 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._application.value_types import CERTIFICATES
 from waypost._protocol.reports.traffic import Counts
 
 
@@ -183,7 +185,7 @@ async def test_proxy_verifies_the_service_name_whatever_the_host(
     ca, certificate = certified(name, tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificate)
-    trust = ssl.create_default_context(cafile=ca) if is_trusted else None
+    trust = partial(ssl.create_default_context, cafile=ca) if is_trusted else None
 
     async with (
         replicas(tls=tls) as group,
@@ -339,3 +341,22 @@ async def test_only_a_chosen_wait_covers_the_first_instance(
         )
         await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
         assert (await call).status_code == status
+
+
+async def test_renewed_ca_file_is_used_without_a_restart(tmp_path: Path) -> None:
+    ca, _ = certified("orders.waypost", tmp_path)
+    trust = CERTIFICATES.parse(str(ca))
+    old_ca = ca.read_bytes()
+    _, certificate = certified("orders.waypost", tmp_path)
+    new_ca = ca.read_bytes()
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(certificate)
+
+    for content, status in (old_ca, 502), (new_ca, 200), (new_ca[:200], 200):
+        ca.write_bytes(content)
+        async with (
+            replicas(tls=tls) as group,
+            proxy_url(group.balancer(), "https://orders", tls_context=trust) as url,
+            httpx2.AsyncClient(trust_env=False) as http,
+        ):
+            assert (await http.get(url)).status_code == status

@@ -54,7 +54,7 @@ async def test_tls_offers_http2(tmp_path: Path, upstream: str) -> None:
     own, trust = certificate.read_bytes(), ssl.create_default_context(cafile=ca)
     async with (
         grpc_replicas(tls=grpc.ssl_server_credentials([(own, own)])) as group,
-        proxy_url(group.balancer(), upstream, tls_context=trust) as url,
+        proxy_url(group.balancer(), upstream, tls_context=lambda: trust) as url,
     ):
         assert await call(url) == (StatusCode.OK, "")
 
