@@ -90,6 +90,10 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "Consumers or providers report that the calls to {{ $labels.service }} fail.", runbook: "docs/reference/runbook.md#waypostcallsfailing"}
+      - alert: WaypostAddressTaken
+        expr: max by (job) (waypost_problems{kind="AddressTaken"}) > 0
+        labels: {severity: warning}
+        annotations: {summary: "Another service has registered the address of a dead instance.", runbook: "docs/reference/runbook.md#waypostaddresstaken"}
       - alert: WaypostWorkerDown
         expr: max by (job, program) (waypost_program_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
         for: 1m

@@ -28,6 +28,7 @@ KINDS: Final = (
     "ServiceDown",
     "ServiceDegraded",
     "CallsFailing",
+    "AddressTaken",
     "WorkerDown",
     "WorkerDegraded",
     "JobFailed",

@@ -24,6 +24,7 @@ from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.script_probe import Scripts
 from waypost._server.features.checks.silent_ports import SilentPorts
+from waypost._server.features.checks.takeovers.guard import TakeoverGuard
 from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.call_faults import CallFaults
@@ -78,6 +79,7 @@ def build_features(
     # A feature that no other code calls needs no name. Its constructor adds its callbacks.
     SilentPorts(node, reachability)
     ExpiredPorts(registry, reachability)
+    TakeoverGuard(registry, dialer.policy)
     issuers = TrustedIssuers(node)
     identities = IdentityOperations(registry, peers, issuers)
     protection = ServiceProtection(registry)

@@ -529,6 +529,27 @@ def roll_out_a_missing_version(lab: Lab) -> Iterator[NodeProcess]:
     assert lab.run(node, "rollout", "abort", "orders")[0] == 0
 
 
+@causes("AddressTaken", "warning")
+def register_the_address_of_a_dead_instance(lab: Lab) -> Iterator[NodeProcess]:
+    node, path = lab.single(), "/api/v1/services/orders/instances"
+
+    def count(health: str) -> int:
+        found = lab.request(node, "GET", f"/api/v1/services/orders?health={health}").json()
+        return len(found["instances"])
+
+    lab.register(node, "orders", "alive")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        check = {"id": "tcp", "kind": "tcp", "target": f"127.0.0.1:{port}", "interval": 1}
+        lab.register(node, "orders", "dead", port=port, checks=[check])
+        poll_until(lambda: count("passing") == 2)
+    poll_until(lambda: count("critical") == 1 and count("passing") == 1)
+    lab.cleanup.enter_context(socket.create_server(("127.0.0.1", port)))
+    lab.register(node, "billing", port=port)
+    yield node
+    lab.request(node, "DELETE", f"{path}/dead").raise_for_status()
+
+
 @causes("InstancesUnused", "warning")
 def deploy_beside_a_forgotten_split(lab: Lab) -> Iterator[NodeProcess]:
     node, split = lab.single(), "/api/v1/splits/orders"

@@ -19,6 +19,7 @@ from waypost._protocol.problems import KINDS
 RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())
 SIDE_EFFECTS = {"MemberBehind": {"ComponentDown"}, "LeasesExpiring": {"ServiceDegraded"}}
+SIDE_EFFECTS |= {"AddressTaken": {"ServiceDegraded"}}
 """Problems that a scenario also causes if it lasts long, as it may on a busy machine."""
 WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"}
 WITH_OWN_METRIC |= {"WorkerDown", "WorkerDegraded", "JobFailed", "JobOverdue"}

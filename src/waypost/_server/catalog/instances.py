@@ -181,6 +181,7 @@ def _register_again(
     silence = None
     if catalog.checks.instances or catalog.checks.nodes:
         key = stored.service, stored.id
+        catalog.applied.registered_again.append(key)
         health, why = catalog.checks.declare(key, instance.node, health, why)
         silence = catalog.checks.silence_of(key)
 

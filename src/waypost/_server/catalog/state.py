@@ -102,6 +102,8 @@ class Applied(msgspec.Struct):
     """The last records of the instances that have crashed (see ``catalog.crashes``)."""
     removed_by_nomad: list[tuple[InstanceKey, str]] = []
     """The instances that an identity with a ``nomad`` grant removed, each with its owner's name."""
+    registered_again: list[InstanceKey] = []
+    """The existing instances that were registered, even unchanged. Empty if there are no checks."""
     superseded: list[tuple[Record, int]] = []
     """The instances that a different session took over.
 

@@ -309,6 +309,14 @@ def endpoint_of(check: Check) -> Endpoint:
     return Endpoint(_host_to_dial(host), port, check.tls)
 
 
+def is_refusal(output: str) -> bool:
+    """Return True if the output of a probe says that its target has refused the connection.
+
+    The catalog stores no other sign of that, and agents send the same text.
+    """
+    return output.endswith(": connection refused while connecting.")
+
+
 def _host_to_dial(host: str | None) -> str:
     """Return the host to connect to."""
     # Programs such as Nomad check the wildcard address that they listen on.

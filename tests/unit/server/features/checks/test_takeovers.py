@@ -1,0 +1,237 @@
+"""A dead instance stays out while another service has its address.
+
+The tests run on virtual time, and replace only the TCP connection.
+"""
+
+import asyncio
+import errno
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from waypost._protocol.health_checks import Check
+from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.startup import open_node
+from waypost._server.features.checks import probe
+from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.features.checks.takeovers.guard import TakeoverGuard
+from waypost._server.registry.no_peers import NoPeers
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.allowed_addresses import AllowedAddresses
+from waypost._server.transport.dialer import Dialer
+from waypost.model import SITE_KEY, Instance
+
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
+
+HOST = "192.0.2.1"
+SETTLE_S = 30
+"""Longer than the checks need to change, and than a refusal counts after its end."""
+
+
+class Port:
+    """A node, and one port on which any program may listen."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self.registry = NodeRegistry(node)
+        self.fault: OSError | None = None
+        self.guard = self._new_guard()
+
+    def _new_guard(self) -> TakeoverGuard:
+        return TakeoverGuard(self.registry, AllowedAddresses(own_host="192.0.2.100"))
+
+    def forget(self) -> None:
+        """Lose everything that is not in the catalog, as a restart does."""
+        self.node.on_stop.remove(self.guard._close)
+        self.guard._close()
+        self.guard._takers = {}
+        self.guard = self._new_guard()
+
+    async def exchange(self, *_: Any) -> ProbeResult:
+        if self.fault:
+            raise self.fault
+        return ProbeResult("passing", "fine")
+
+    async def register(
+        self, service: str, host: str = HOST, *, is_checked: bool = False, **fields: Any
+    ) -> None:
+        sender = fields.pop("sender", "")
+        check = Check("tcp", kind="tcp", target=f"{HOST}:80", interval_ms=2000)
+        instance = Instance(service, "1", host, fields.pop("port", 80), **fields)
+        await self.registry.register(
+            instance,
+            ttl_ms=600_000 if sender else 0,
+            checks=(check,) if is_checked else None,
+            sender=sender,
+        )
+
+    async def close(self) -> None:
+        self.fault = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+        await asyncio.sleep(SETTLE_S)
+
+    async def open(self, seconds: float = SETTLE_S) -> None:
+        self.fault = None
+        await asyncio.sleep(seconds)
+
+    async def die(self, host: str = HOST, **fields: Any) -> None:
+        """Register 'orders', let it pass, and close its port."""
+        await self.register("orders", host, is_checked=True, **fields)
+        await self.open()
+        await self.close()
+
+    def health(self, service: str = "orders") -> str:
+        return self.node.catalog.services.record((service, "1")).health
+
+    def problems(self) -> list[str]:
+        assert not self.node.problems.crashes
+        return [each.message for each in self.node.problems.current()]
+
+
+@pytest.fixture
+async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
+    node = await open_node(NodeConfig(), on_fatal=lambda error: None)
+    port, runner = Port(node), CheckRunner(node, NoPeers(), probe.Probes(Dialer()))
+    monkeypatch.setattr(probe, "_exchange", port.exchange)
+    monkeypatch.setattr("waypost._server.features.checks.runner.SCAN_SHARE", 0)
+    runner._random.seed(0)
+    runner.start()
+    try:
+        yield port
+    finally:
+        await runner.stop()
+        await node.stop()
+
+
+@pytest.mark.parametrize("listens_first", [False, True])
+async def test_instance_stays_out_until_the_taker_leaves(port: Port, listens_first: bool) -> None:
+    await port.die()
+    if listens_first:
+        await port.open(5)
+        assert port.health() == "passing"
+    await port.register("billing")
+    await port.open()
+    assert (port.health(), port.health("billing")) == ("critical", "passing")
+    [message] = port.problems()
+    assert "orders" in message
+    assert "billing" in message
+
+    await port.registry.deregister("billing", "1")
+    await port.open()
+    assert (port.health(), port.problems()) == ("passing", [])
+
+
+@pytest.mark.parametrize("with_checks", [False, True])
+async def test_registering_again_ends_the_hold(port: Port, with_checks: bool) -> None:
+    await port.die()
+    await port.register("billing")
+    await port.open()
+    await port.register("orders", is_checked=with_checks)
+    await port.open(1)
+    await port.register("billing")
+    await port.open()
+    assert (port.health(), port.problems()) == ("passing", [])
+
+
+async def test_restart_of_the_taker_does_not_make_it_a_sharer(port: Port) -> None:
+    await port.die()
+    await port.open(5)
+    await port.register("billing")
+    await port.open()
+    await port.registry.deregister("billing", "1")
+    await port.open(5)
+    await port.register("billing")
+    await port.open()
+    assert port.health() == "critical"
+
+
+async def test_refusal_and_hold_outlast_the_memory_of_a_node(port: Port) -> None:
+    await port.die()
+    port.forget()
+    await asyncio.sleep(1)
+    await port.register("billing")
+    await port.open()
+    port.forget()
+    await port.open()
+    assert port.health() == "critical"
+    assert "billing" in port.problems()[0]
+
+
+@pytest.mark.parametrize("first", ["orders", "billing"])
+async def test_shared_address_survives_a_restart_of_its_program(port: Port, first: str) -> None:
+    for service in sorted(["orders", "billing"], key=lambda name: name != first):
+        await port.register(service, is_checked=service == "orders")
+        await port.open()
+    await port.registry.deregister("billing", "1")
+    await port.close()
+    port.forget()
+    await asyncio.sleep(1)
+    await port.register("billing")
+    await port.open()
+    assert (port.health(), port.problems()) == ("passing", [])
+
+
+@pytest.mark.parametrize("listens_first", [False, True])
+async def test_program_may_get_two_names_as_it_first_starts(
+    port: Port, listens_first: bool
+) -> None:
+    await port.close()
+    await port.register("orders", is_checked=True)
+    await asyncio.sleep(SETTLE_S if listens_first else 5)
+    if listens_first:
+        await port.open(5)
+    await port.register("billing")
+    await port.open()
+    assert port.health() == "passing"
+
+
+async def test_recovered_instance_may_share_its_address(port: Port) -> None:
+    await port.die()
+    await port.open()
+    await port.register("billing")
+    await port.open()
+    assert port.health() == "passing"
+
+
+async def test_only_a_refusal_counts(port: Port) -> None:
+    await port.register("orders", is_checked=True)
+    await port.open()
+    port.fault = OSError(errno.EHOSTUNREACH, "No route to host")
+    await asyncio.sleep(SETTLE_S)
+    await port.register("billing")
+    await port.open()
+    assert port.health() == "passing"
+
+
+@pytest.mark.parametrize(
+    ("orders", "billing", "health"),
+    [
+        ({}, {"port": 81}, "passing"),
+        ({}, {"port": 81, "ports": {"metrics": 80}}, "critical"),
+        ({}, {"meta": {SITE_KEY: "west"}}, "passing"),
+        ({"node": "a"}, {"node": "b"}, "critical"),
+        ({"host": "2001:db8::1"}, {"host": "2001:DB8:0::1"}, "critical"),
+        ({"host": "127.0.0.1", "node": "a"}, {"host": "localhost", "node": "a"}, "critical"),
+        ({"host": "127.0.0.1", "node": "a"}, {"host": "127.0.0.1", "node": "b"}, "passing"),
+        ({"host": "127.0.0.1"}, {"host": "127.0.0.1", "sender": "127.0.0.1"}, "critical"),
+        ({"host": "127.0.0.1"}, {"host": "127.0.0.1", "sender": "192.0.2.7"}, "passing"),
+    ],
+)
+async def test_which_addresses_are_the_same(
+    port: Port, orders: dict[str, Any], billing: dict[str, Any], health: str
+) -> None:
+    await port.die(**orders)
+    await port.register("billing", **billing)
+    await port.open()
+    assert port.health() == health
+
+
+async def test_taker_is_named_only_to_those_who_may_see_it(port: Port) -> None:
+    await port.die()
+    await port.register("billing")
+    await port.open()
+    [problem] = port.guard._problems(lambda name: name == "orders", False)
+    assert "billing" not in f"{problem}{port.node.catalog.checks.own(('orders', '1'))}"
+    assert not list(port.guard._problems(lambda name: name == "billing", False))
