@@ -93,8 +93,9 @@ class TakeoverGuard:
             self._node.problems.watch(self._task, "review of taken addresses")
 
     def _close(self) -> None:
-        self._node.observers.on_applied.remove(self._on_applied)
-        self._node.on_tick.remove(self._tick)
+        if self._tick in self._node.on_tick:  # A node may be stopped twice.
+            self._node.observers.on_applied.remove(self._on_applied)
+            self._node.on_tick.remove(self._tick)
         if self._task is not None:
             self._task.cancel()
 
