@@ -36,6 +36,7 @@ ELSEWHERE = {
     "Log in": "tests/system/console",
     "Loggers": "tests/unit/test_loggers.py",
     "Read a program's log": "tests/system/deployment/systemd",
+    "Revisions after a restore": "tests/compat/consul/unit/test_restores.py",
     "Roll back": "tests/system/processes/test_upgrade.py",
     "Schedule backups": "tests/system/operations/test_deploy_files.py",
     "Let a machine deploy programs": "tests/unit/security/test_machine_tokens.py",
