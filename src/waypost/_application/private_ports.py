@@ -1,7 +1,7 @@
 """How a deploy tells ``waypost run`` which ports are protected from other programs."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from itertools import repeat
 from pathlib import Path
 from typing import Final
@@ -23,9 +23,9 @@ def is_private(port: int) -> bool:
         return False
 
 
-def take_proxy_ports() -> Iterator[int]:
+def take_proxy_ports(variables: MutableMapping[str, str]) -> Iterator[int]:
     """Return the ports for upstreams without a fixed one. Outside a deploy, each is 0, for any."""
-    text = os.environ.pop(PROXY_PORTS_VARIABLE, "")  # The program may itself use 'waypost run'.
+    text = variables.pop(PROXY_PORTS_VARIABLE, "")  # The program may itself use 'waypost run'.
     return _reserved(text) if text else repeat(0)
 
 

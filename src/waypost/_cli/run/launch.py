@@ -182,7 +182,7 @@ def _open_upstreams(
     if arguments:
         require_proxy()
 
-    local_ports = take_proxy_ports()
+    local_ports = take_proxy_ports(os.environ)
     upstreams: list[Upstream] = []
     local_addresses: dict[str, str] = {}
     for text, port_variable in _pair_hosts_with_ports(arguments, environment):
