@@ -39,7 +39,7 @@ SEEDS = range(20, 30)
 """The constants of the retry budget were tuned with other seeds."""
 PROCESSES = (1, 20, 200, 0)
 
-Fault = Literal["stall", "dead", "hung", "fails", "all reject"]
+Fault = Literal["stall", "dead", "hung", "fails", "all reject", "all fail"]
 
 
 class _SkippingSelector(selectors.SelectSelector):
@@ -121,8 +121,8 @@ class Instances:
         status = 200
         if is_broken and fault == "hung":
             wait_s = 3_600
-        elif (is_broken and fault == "fails") or (at_s >= FAULT_S and fault == "all reject"):
-            status = 500 if fault == "fails" else 503
+        elif (is_broken and fault == "fails") or (at_s >= FAULT_S and fault.startswith("all ")):
+            status = 503 if fault == "all reject" else 500
         else:
             begins_s = max(self._free_s[index], at_s)
             if fault == "stall" and FAULT_S <= begins_s < FAULT_S + STALL_S:

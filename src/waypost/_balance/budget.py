@@ -149,6 +149,10 @@ class RetryBudget:
         if endpoint is self._retried:
             self._retried = None
 
+    def has_just_served(self, endpoint: TrackedEndpoint, now_s: float) -> bool:
+        """Return True if a recent response shows that an instance works."""
+        return self._ensure_history(endpoint).served_at_s > now_s - _RECENT_RESPONSE_S
+
     def judge_retry(
         self, endpoints: Sequence[TrackedEndpoint], kind: FailureKind, began_s: float, now_s: float
     ) -> RetryVerdict:

@@ -66,8 +66,16 @@ class Failover:
         self.state.failures.append(failure)
         self._tried_ports[started.endpoint] = started.instance.port
         self._sent_attempt = None if failure.kind in UNSENT_KINDS else started
-        if self._sent_attempt is not None:
-            self._route.budget.note_failure(started.endpoint, failure.kind, monotonic())
+        if self._sent_attempt is None:
+            return
+
+        # If an instance that serves other calls confirms an internal error, the request is at
+        # fault. Blaming the instance would use up the budget that hides a broken one.
+        budget = self._route.budget
+        now_s = monotonic()
+        is_confirmed = failure.version in exhausted_versions(self.state)
+        if not (is_confirmed and budget.has_just_served(started.endpoint, now_s)):
+            budget.note_failure(started.endpoint, failure.kind, now_s)
 
     def next_step(self, avoided: frozenset[InstanceId]) -> Step:
         """Decide how the call continues. The retry budget may add instances to ``avoided``."""

@@ -69,6 +69,24 @@ async def test_status_500_is_repeated_once_unless_max_attempts_is_set(
         assert why in reports[0].gave_up
 
 
+async def test_bad_request_does_not_prevent_the_retry_of_a_good_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("waypost._balance.budget._RECENT_RESPONSE_S", 3_600)
+    # The key sends each first attempt to the same instance, which is broken.
+    async with (
+        replicas("500", "", "500", "500", "500", "", count=2) as servers,
+        caller("aiohttp", servers.balancer(key="caller")) as call,
+    ):
+        assert [(await call("GET", URL)).status for _ in range(3)] == [200, 500, 200]
+
+
+def test_general_status_500_stays_within_the_budget() -> None:
+    scenario = Scenario("all fail", 20, 0.4, instances=6)
+
+    assert simulate(scenario, SEEDS).attempts_per_call < 1.3
+
+
 @EVERY_CHANNEL
 @pytest.mark.parametrize(
     ("fault", "attempts"), [("INTERNAL", 2), ("RESOURCE_EXHAUSTED", 3), ("UNAVAILABLE 0", 3)]
