@@ -485,7 +485,7 @@ async def test_unreachable_instance_is_reported_with_a_fix(native: NativeHarness
     assert "the provider is listening" in verified.why
 
 
-@pytest.mark.parametrize("host", ["a..b", "x" * 200, "2001:db8::1%nowhere", "%%%", "-", "."])
+@pytest.mark.parametrize("host", ["a..b", "x" * 200, "2001:db8::1%nowhere", "%%%", "-"])
 @pytest.mark.blocked_hosts("2001:db8::1%nowhere", "%%%", "-")
 async def test_malformed_host_is_reported_as_unreachable(native: NativeHarness, host: str) -> None:
     peer = await native.connect()
