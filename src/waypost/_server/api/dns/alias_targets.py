@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from waypost._net.host_names import HostNames
+from waypost._net.ip import is_loopback
 from waypost._server.api.dns.forwarder import (
     TARGET_RECORDS_MAX,
     WAIT_S,
@@ -112,6 +113,10 @@ class AliasTargets:
         except (OSError, UnicodeError) as error:
             is_temporary = isinstance(error, TimeoutError) or error.args[0] == socket.EAI_AGAIN
             return Completion(is_known=not is_temporary)
+
+        if alias.labels[0].decode().lower() == socket.gethostname().partition(".")[0].lower():
+            # /etc/hosts often maps the machine's own name to loopback, which misleads the others.
+            hosts = [host for host in hosts if not is_loopback(host)]
 
         kind = alias.question.kind
         return Completion(

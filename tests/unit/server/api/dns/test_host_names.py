@@ -69,6 +69,15 @@ async def test_own_resolver_completes_only_registered_names(resolver: Resolver) 
         assert set(resolver.asked) == {"db.test", "gone.test"}
 
 
+@pytest.mark.usefixtures("resolver")
+async def test_own_host_name_gets_no_loopback_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "DB")
+    async with running_dns() as dns:
+        await dns.register("db", "a", "db.test")
+
+        assert await chain(dns, "db.waypost") == ["db.test."]
+
+
 async def test_hung_resolver_gets_one_lookup_and_delays_no_other_query(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
