@@ -17,6 +17,7 @@ from waypost._server.features.checks import probe
 from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.takeovers.guard import TakeoverGuard
+from waypost._server.features.checks.takeovers.refusals import probes_of
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -193,6 +194,18 @@ async def test_recovered_instance_may_share_its_address(port: Port) -> None:
     await port.register("billing")
     await port.open()
     assert port.health() == "passing"
+
+
+async def test_check_of_another_port_counts_only_without_one_of_its_own(port: Port) -> None:
+    own, other = (Check(f"tcp{n}", kind="tcp", target=f"{HOST}:{n}") for n in (80, 5432))
+    await port.registry.register(Instance("orders", "1", HOST, 80), ttl_ms=0, checks=(own, other))
+    catalog = port.node.catalog
+    record = catalog.services.record(("orders", "1"))
+    states = catalog.checks.own(("orders", "1"))
+
+    assert [state.check.id for state in probes_of(record, states)] == ["tcp80"]
+    others = tuple(state for state in states if state.check.id != "tcp80")
+    assert probes_of(record, others) == list(others)
 
 
 async def test_only_a_refusal_counts(port: Port) -> None:

@@ -167,13 +167,16 @@ class Refusals:
 def probes_of(record: Record, states: tuple[CheckState, ...]) -> list[CheckState]:
     """Return the checks that connect to an instance itself, and not to one of its dependencies."""
     _, own_host, own_port = place_of(record)
-    probes = list[CheckState]()
+    on_own_port = list[CheckState]()
+    on_own_host = list[CheckState]()
     for state in states:
         if state.check.kind in DIALLED_KINDS:
             host, port, _ = endpoint_of(state.check)
-            if port == own_port or is_loopback(host) or canonical_host(host) == own_host:
-                probes.append(state)
-    return probes
+            if port == own_port:
+                on_own_port.append(state)
+            elif is_loopback(host) or canonical_host(host) == own_host:
+                on_own_host.append(state)
+    return on_own_port or on_own_host  # The latter may be a management port.
 
 
 def _was_refused(state: CheckState) -> bool:
