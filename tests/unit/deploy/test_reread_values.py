@@ -52,6 +52,17 @@ def test_value_that_the_grammar_changes_is_refused(fleet: Fleet, line: str, save
     assert fleet.m2.loaded == before
 
 
+def test_url_of_a_webhook_is_checked_too(fleet: Fleet) -> None:
+    _deploy_as_an_earlier_build(fleet, "A=a", "A='a'")
+    text = API + 'services.api.rollout.notify_url_env = "HOOK"\n'
+    fleet.release("r2", text, env="A=a\nHOOK='http://127.0.0.1:9/${A}'")
+    fleet.release("r3", text, env="A=a\nHOOK='http://127.0.0.1:9/a'")
+
+    with pytest.raises(Rejected, match="another URL from HOOK"):
+        fleet.deploy("r2")
+    assert fleet.deploy("r3")
+
+
 def test_renamed_program_is_checked_too(fleet: Fleet) -> None:
     _deploy_as_an_earlier_build(fleet, "A='a${x}'", "A='a'")
     fleet.release("r2", API.replace("api", "web"), env="A='a${x}'")

@@ -11,11 +11,13 @@ from typing import Final
 from waypost._application.env_file import Assignment, read_assignments
 from waypost._application.local_programs import LocalProgram
 from waypost._application.saved_variables import dotenv_values, read_saved
-from waypost._application.variables import Environment
+from waypost._application.variables import Environment, env_file_name
 from waypost._deploy import systemd_host
 from waypost._deploy.on_machine.survey import ReleaseFolder, variables_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.state import MachineState
+from waypost._protocol.native.applications import environment_of
+from waypost._protocol.native.declarations import DeclaredService
 from waypost.errors import Rejected
 
 _MARK_SUFFIX: Final = "grammar"
@@ -32,6 +34,9 @@ def check(release: ReleaseFolder, files: UnitFiles, state: MachineState) -> None
     """Raise ``Rejected`` if the grammar would change a value that an accepted program has."""
     versions = {name: accepted.version for name, accepted in files.accepted().items()}
 
+    if not all(state.saved_file(*each, _MARK_SUFFIX).exists() for each in versions.items()):
+        _check_webhooks(release)
+
     for name, program in release.programs.items():
         # A new name may be that of a renamed program, so any accepted one may have its values.
         predecessors = {name: versions[name]} if name in versions else versions
@@ -45,6 +50,24 @@ def check(release: ReleaseFolder, files: UnitFiles, state: MachineState) -> None
                 f"You can change it afterward. The values in use are in {state.directory}/*.env, "
                 "with an extra \\ before each \\ and '."
             )
+
+
+def _check_webhooks(release: ReleaseFolder) -> None:
+    """Raise ``Rejected`` if the grammars disagree on a URL that the registry keeps as a secret."""
+    entries = (written.entry for written in release.configuration.entries.values())
+    services = [entry for entry in entries if isinstance(entry, DeclaredService)]
+    names = sorted({name for service in services for name in service.variables.values()})
+    if not names:
+        return
+
+    file = release.path / env_file_name(environment_of(release.source))
+    earlier = dotenv_values(read_assignments(file), file, {})
+    if changed := [name for name in names if release.env_variables.get(name) != earlier.get(name)]:
+        raise Rejected(
+            f"{file}: A webhook would get another URL from {', '.join(changed)}, because an "
+            "earlier Waypost read $ and \\ differently. Write the whole URL in single quotes, and "
+            "deploy."
+        )
 
 
 def _changed_variables(
