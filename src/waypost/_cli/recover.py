@@ -115,6 +115,7 @@ def _warnings(recovery: "Recovery") -> list[str]:
             "to be committed."
         ),
         f"Any writes that the missing nodes acknowledged after entry {last} will be lost.",
+        "The audit log may lack the last retained entries.",
     ]
 
     if last > committed:
