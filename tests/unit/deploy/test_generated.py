@@ -31,7 +31,7 @@ RULES: list[tuple[rules.Disable, int, str]] = [
     (rules.record_copies, 16, REPEATED_JOB),
     (rules.merge_at_restore, 67, STRAY_DATA),
     (rules.record_ids, 10, WRONG_STOP),
-    (rules.lasting_record_id, 6, STRAY_DATA),
+    (rules.lasting_record_id, 321, STRAY_DATA),
     (rules.restart_for_token, 32, "A placed program has no valid token"),
     (rules.renames, 2, FAILED_DEPLOY),
     (rules.lasting_instance_ids, 43, "A rename has caused"),
