@@ -78,12 +78,14 @@ def is_saved(file: Path) -> bool:
 
     Only the mount can tell, because the units and the files of earlier builds have no other sign.
     """
-    if not _MOUNTS.exists():
+    try:
+        mounts = _MOUNTS.read_bytes().split(b"\n")[:-1]
+    except FileNotFoundError:  # Only Linux has the file, and deploys.
         return False
 
     path = bytes(file.resolve())
     escaped = re.sub(rb"[ \t\n\\]", lambda match: b"\\%03o" % ord(match[0]), path)
-    for mount in _MOUNTS.read_bytes().split(b"\n")[:-1]:
+    for mount in mounts:
         source, target = mount.split(b" ")[3:5]
         if target == escaped and _SAVED_NAME.search(source):
             return True
