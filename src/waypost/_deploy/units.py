@@ -7,6 +7,7 @@ a version, so a boot always starts the accepted one. See systemd.unit(5) and sys
 No unit of a program runs anything as root, and none contains the value of a variable.
 """
 
+import hashlib
 import re
 from collections.abc import Sequence
 from pathlib import PurePosixPath
@@ -19,6 +20,8 @@ from waypost._deploy.messages import AcceptedVersion
 
 VOLUMES_NAME: Final = "waypost-volumes"
 """The name of the directory in /var/lib that contains all volumes. Only root can enter it."""
+RELEASES: Final = PurePosixPath("/var/lib/waypost-releases")
+"""The directory of the releases that ``--from`` has shipped, with a folder for each application."""
 _MARK: Final = "X-Waypost="
 """Begins the line that tells whose file this is. systemd ignores keys that begin with X-."""
 HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
@@ -90,6 +93,21 @@ class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
 def account_of(source: str, program: str) -> str:
     """Return the name of a program's user, folders and target."""
     return f"{source}-{program}"
+
+
+def builder_of(source: str) -> str:
+    """Return the user that builds an application. Only its group may enter the shipped releases."""
+    # No program's user begins with "_". The hash keeps long names apart, within 31 characters.
+    return f"_{source[:20]}-{hashlib.sha256(source.encode()).hexdigest()[:8]}"
+
+
+def releases_folder(source: str) -> PurePosixPath:
+    return RELEASES / source
+
+
+def is_shipped(folder: str) -> bool:
+    """Return True if a release folder is one that ``--from`` has created."""
+    return PurePosixPath(folder).is_relative_to(RELEASES)
 
 
 def title_of(namespace: str, name: str) -> str:
