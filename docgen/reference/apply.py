@@ -8,6 +8,7 @@ from msgspec import inspect as types
 from docgen.reference.markdown import code, prose, table
 from waypost._application.tables import (
     INNER_TABLES,
+    RELEASE_KEYS,
     TABLES,
     WORKER_AND_JOB_TABLES,
     ConfigurationFile,
@@ -44,6 +45,11 @@ def page() -> Iterator[str]:
         "[namespace](../how-to/operate.md#call-another-application)."
     )
     yield (
+        "The following keys also go above the first table. Only `waypost deploy --from` uses them. "
+        "The paths in `include` are relative to the file, and have no wildcards and no `..`."
+    )
+    yield table(("Key", "Type", "Default", "Description"), map(_row, _release_fields()))
+    yield (
         "Every value of a program, except `calls`, `after`, `only` and `data`, may "
         "be a string with "
         '[variables](../how-to/up.md#use-variables), such as `replicas = "${COUNT:-2}"`.'
@@ -66,6 +72,12 @@ def page() -> Iterator[str]:
                 "#watch-workers-and-jobs), as in an export. It then has no other key than "
                 "`min_instances`. A name belongs to only one service, worker or job."
             )
+
+
+def _release_fields() -> list[types.Field]:
+    struct = types.type_info(ConfigurationFile)
+    assert isinstance(struct, types.StructType)
+    return [field for field in struct.fields if field.name in RELEASE_KEYS]
 
 
 def _section(title: str, cls: type) -> Iterator[str]:

@@ -11,6 +11,7 @@ A program's table takes three forms:
 
 ``options`` declares the options that a table shares with ``waypost run``, and validates them.
 ``value_types`` and ``upstreams`` have the syntax of the values.
+``release_keys`` reads the top-level keys that say how a release is built.
 ``program_checks`` tests whether a program can start here, and ``order`` sorts the programs.
 ``table_errors`` has the messages for unknown keys, missing keys and values of the wrong type.
 

@@ -23,6 +23,7 @@ from waypost._application.programs import (
     check_constant_options,
     program_of,
 )
+from waypost._application.release_keys import ReleaseKeys, pop_release_keys
 from waypost._application.table_errors import (
     invalid_key,
     invalid_table,
@@ -80,6 +81,7 @@ class Configuration(NamedTuple):
     """The further programs, which ``only`` reserves for the other stage. They have no entries."""
     namespace: str = ""
     """The namespace of the names that have none."""
+    release: ReleaseKeys = ReleaseKeys()
 
 
 def read_configuration(
@@ -114,6 +116,7 @@ def configuration_of(
     documents = parsed.copies()
     own_namespace = _pop_namespace(documents)
     namespace = own_namespace or namespace
+    release = pop_release_keys(documents)
 
     source = ""
     entries = dict[EntryKey, Written]()
@@ -153,6 +156,7 @@ def configuration_of(
         programs=programs,
         excluded=excluded,
         namespace=namespace,
+        release=release,
     )
 
 

@@ -15,6 +15,7 @@ from waypost._application.tables import (
     INNER_TABLES,
     INVALID_MACHINES,
     NO_VARIABLES,
+    RELEASE_KEYS,
     TABLES,
     WORKER_AND_JOB_TABLES,
     RolloutTable,
@@ -50,7 +51,8 @@ def invalid_key(file: Path, key: tuple[str, ...], message: str) -> Invalid:
 
 def unknown_section(file: Path, section: str) -> Invalid:
     """Return the error for an unknown key at the top level of a file."""
-    fix = did_you_mean(section, [*TABLES, "source", "namespace"]) or f" Use {', '.join(TABLES)}."
+    known = [*TABLES, "source", "namespace", *RELEASE_KEYS]
+    fix = did_you_mean(section, known) or f" Use {', '.join(TABLES)}."
     return invalid_key(file, (section,), f"The table is unknown.{fix}")
 
 
@@ -76,6 +78,8 @@ def invalid_table(
     if missing:
         return invalid_key(file, (*key, missing[1]), "The key is missing. Add it.")
 
+    if len(key) == 2 and key[1] in RELEASE_KEYS:  # The key is below a line such as [services].
+        return invalid_key(file, key, "The value is not a table. Move it above the first table.")
     return invalid_key(file, key, _describe_invalid_value(inner_key, problem))
 
 
@@ -116,7 +120,7 @@ def _fix_for_unknown_key(
     section, name = table_key[:2]
     outer_table = key_text(table_key[:-1])
 
-    if unknown == "source":
+    if unknown == "source" or unknown in RELEASE_KEYS:
         return " Move it above the first table."
     if unknown == "depends_on":
         return " Name services in upstreams or calls, and jobs in after."

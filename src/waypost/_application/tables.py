@@ -68,6 +68,9 @@ Such a key accepts a string only if it has a variable: ``replicas = "$N"`` is va
 """
 NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
 INVALID_MACHINES: Final = 'The value is invalid. Write ["HOST"] or "all".'
+RELEASE_KEYS: Final = "build", "build_timeout", "include"
+"""The top-level keys that only ``waypost deploy --from`` uses."""
+BUILD_TIMEOUT_S: Final = 1800
 _HAS_VARIABLE: Final = r"\$"
 """The pattern for a text with a variable, which may stand for a value of another type."""
 
@@ -509,6 +512,17 @@ class ConfigurationFile(_Table, frozen=True):
         Annotated[str, _about("The namespace of the file's services, workers and jobs.")]
         | UnsetType
     ) = UNSET
+    build: (
+        Annotated[str, _about("The shell command that builds a release on each machine.")]
+        | UnsetType
+    ) = UNSET
+    build_timeout: Annotated[str, _duration("How long the build may take.")] = (
+        f"{BUILD_TIMEOUT_S // 60}m"
+    )
+    include: Annotated[
+        tuple[str, ...],
+        _about("The files and folders that a release also has, such as those that Git ignores."),
+    ] = ()
     services: dict[str, ServiceTable] = {}
     workers: dict[str, WorkerTable] = {}
     jobs: dict[str, JobTable] = {}
