@@ -19,7 +19,7 @@ PROGRAM = 'source = "shop"\n[services.web.run]\ncommand = "serve"\n'
 
 def read(folder: Path, text: str) -> Configuration:
     (folder / "services.toml").write_text(text)
-    return read_configuration(folder / "services.toml", "default", {})
+    return read_configuration(folder / "services.toml", "", {})
 
 
 def test_the_keys_change_nothing_else(tmp_path: Path) -> None:
