@@ -79,6 +79,14 @@ def private_loopback() -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def inside_network(namespace: Path) -> Iterator[None]:
+    """Move this thread and its new children to the network that a file in /proc represents."""
+    with _restoring_network(), namespace.open("rb") as file:
+        _check(_libc.setns(file.fileno(), _CLONE_NEWNET))
+        yield
+
+
+@contextlib.contextmanager
 def _restoring_network() -> Iterator[None]:
     with Path("/proc/thread-self/ns/net").open("rb") as original:
         try:
@@ -130,8 +138,7 @@ class Network:
     @contextlib.contextmanager
     def inside(self, name: str) -> Iterator[None]:
         """Move this thread to a machine."""
-        with _restoring_network(), self.namespace(name).open("rb") as namespace:
-            _check(_libc.setns(namespace.fileno(), _CLONE_NEWNET))
+        with inside_network(self.namespace(name)):
             yield
 
     def ip(self, name: str | None, arguments: str) -> None:

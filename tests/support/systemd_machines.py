@@ -89,6 +89,11 @@ class Machine:
         self._power: Process | None = None
         self._init = 0
 
+    @property
+    def network(self) -> Path:
+        """The file that represents the machine's network namespace, while it is on."""
+        return Path(f"/proc/{self._init}/ns/net")
+
     def boot(self) -> None:
         """Switch the machine on, and wait until it accepts SSH connections."""
         self._cgroup.mkdir()
