@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._application import order, program_checks
 from waypost._application.env_file import read_env_file
 from waypost._application.environments import in_environment, refuse_production_upstreams
 from waypost._application.files import DEFAULT_FILE, Configuration, read_configuration
 from waypost._application.local_programs import LocalProgram
-from waypost._application.programs import FileProgram
+from waypost._application.programs import FileProgram, Shipped
 from waypost._application.variables import Environment, env_file_name, expanded
 from waypost._deploy import systemd_host, units
 from waypost._deploy.messages import TEXT_CHARS_MAX, LocalSpec, ProgramSpec, label_of
@@ -53,7 +54,9 @@ class ReleaseFolder(NamedTuple):
     programs: dict[str, LocalProgram]
     """The programs that the file places on this machine."""
     env_variables: Environment
-    """All variables in ``.env``, or in the file of the environment."""
+    """All variables in ``.env`` or in the file of the environment, or else the shipped ones."""
+    is_shipped: bool = False
+    """Whether the deploy has ``--from``, so that no variable comes from the folder."""
 
     @property
     def source(self) -> str:
@@ -77,7 +80,12 @@ class ReleaseFolder(NamedTuple):
 
 
 def read_release(
-    path: str, machine: str, environment: str = "", *, is_removal: bool = False
+    path: str,
+    machine: str,
+    environment: str = "",
+    *,
+    is_removal: bool = False,
+    shipped: Shipped | None = None,
 ) -> ReleaseFolder:
     """Read and check a release folder for an environment, or raise ``Invalid`` or ``Rejected``.
 
@@ -85,13 +93,18 @@ def read_release(
     """
     folder = _resolved(Path(path))
     env_path = folder / env_file_name(environment)
+    if units.is_shipped(str(folder)) and not shipped:
+        raise Invalid(
+            f"{folder} is a release of 'waypost deploy --from', and has no variables. Name your "
+            "project's folder with --from. To go back to the previous release, add --rollback."
+        )
     _check_folder(folder, env_path)
-    if environment:
+    if environment and not shipped:
         env_files.require_own(folder, environment)
 
     file = folder / DEFAULT_FILE
     text = read_user_file(file)
-    env_variables = read_env_file(env_path, {})
+    env_variables = shipped.variables if shipped else read_env_file(env_path, {})
     configuration = _read_application(file, env_variables, is_removal=is_removal)
     configuration = in_environment(configuration, environment)
 
@@ -101,7 +114,8 @@ def read_release(
     specs = dict[str, ProgramSpec]()
     programs = dict[str, LocalProgram]()
     port_owners = dict[int, str]()
-    for full_name, written in configuration.programs.items():
+    for full_name, in_file in configuration.programs.items():
+        written = replace(in_file, shipped=shipped)
         name = names[full_name]
         account = units.account_of(configuration.source, name)
         _check_table(written, account)
@@ -121,6 +135,7 @@ def read_release(
         declared_names=declared_names,
         programs=programs,
         env_variables=env_variables,
+        is_shipped=shipped is not None,
     )
 
 
@@ -227,13 +242,13 @@ def _machines_of(
 
     texts = [written] if isinstance(written, str) else written
     try:
-        value = ",".join(expanded(text, env_variables, program.env_file.name) for text in texts)
+        value = ",".join(expanded(text, env_variables, program.env_name) for text in texts)
     except Invalid as error:
         raise program.invalid("machines", error.message) from None
 
     names = value.replace(",", " ").split()
     if not names:
-        raise program.invalid("machines", f"The value is empty. Set it in {program.env_file.name}.")
+        raise program.invalid("machines", f"The value is empty. Set it in {program.env_name}.")
     # machines = "all" means every machine, but machines = ["all"] names a host called "all".
     if names == ["all"] and written != ("all",):
         return "all"
@@ -282,7 +297,7 @@ def _require_readable(path: Path) -> None:
     if any(path.resolve().is_relative_to(private) for private in ("/tmp", "/var/tmp")):
         raise Rejected(f"Each program has its own /tmp, so it cannot see {path}. Use /srv or /opt.")
 
-    part = systemd_host.unreachable_part(path)
+    part = systemd_host.unreachable_part(path, has_group_of=units.RELEASES)
     if part:
         raise Rejected(
             f"The programs have their own users, which cannot read {part}. Run "
@@ -323,14 +338,15 @@ def _checked(
             raise written.invalid(
                 key,
                 f'The address leads to {service}, which has only = "up". Let a variable in '
-                f"{written.env_file.name} replace it with the address for production.",
+                f"{written.env_name} replace it with the address for production.",
             )
 
     program = program_checks.checked_program(written, variables, port_owners)
     if program.environment:
         refuse_production_upstreams(program)
 
-    _require_readable(program.directory)
+    if program.is_built:
+        _require_readable(program.directory)
     executable = program_checks.find_executable(program, variables)
     if executable:
         _require_readable(executable)
