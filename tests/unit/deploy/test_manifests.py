@@ -1,6 +1,5 @@
 """Tests for the way in which ``waypost deploy`` notices that a folder's files have changed."""
 
-import hashlib
 import os
 import sys
 import time
@@ -32,9 +31,9 @@ def folder(tmp_path: Path) -> Path:
 @pytest.fixture
 def reads(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """Count the files that are read."""
-    digest = Mock(wraps=hashlib.file_digest)
-    monkeypatch.setattr(hashlib, "file_digest", digest)
-    return digest
+    read_blocks = Mock(wraps=manifests.read_blocks)
+    monkeypatch.setattr(manifests, "read_blocks", read_blocks)
+    return read_blocks
 
 
 def test_changed_folder_is_refused_and_a_file_is_named(fleet: Fleet) -> None:
