@@ -1,0 +1,126 @@
+"""Asks Git about a project's folder, which may be anywhere in a repository."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from waypost._os.terminal import sentence, visible
+from waypost.errors import Invalid
+
+_LOCATING_VARIABLES: Final = (
+    "GIT_CEILING_DIRECTORIES",
+    "GIT_COMMON_DIR",
+    "GIT_DIR",
+    "GIT_INDEX_FILE",
+    "GIT_OBJECT_DIRECTORY",
+    "GIT_WORK_TREE",
+)
+"""Git sets some of these for a hook, where they would describe a submodule as its parent."""
+_SUBMODULE_MODE: Final = b"160000"
+
+
+class Listing(NamedTuple):
+    """The paths that Git knows below a folder, relative to it. Some may have been deleted."""
+
+    tracked: list[bytes]
+    submodules: list[bytes]
+    untracked: list[bytes]
+    """The paths that are not ignored. That of a nested repository ends with "/"."""
+
+
+def is_in_repository(folder: Path) -> bool:
+    """Return whether a folder or one above it has a ``.git``.
+
+    Git is not asked. If it were missing or refused, the ignored files would be sent.
+    """
+    real = folder.resolve()
+    return any(os.path.lexists(each / ".git") for each in (real, *real.parents))
+
+
+def listing_of(folder: Path) -> Listing:
+    """List a folder. Raise ``Invalid`` if Git fails, or if the checkout is not whole."""
+    tracked = list[bytes]()
+    submodules = list[bytes]()
+    for line in _run(folder, "ls-files", "-z", "--stage", "-t").stdout.split(b"\0")[:-1]:
+        # A line has the form "TAG MODE OBJECT STAGE\tPATH".
+        fields, _, path = line.partition(b"\t")
+        if not fields.endswith(b" 0"):
+            raise Invalid(
+                f"{_shown(folder, path)} has a merge conflict. Resolve it, and run 'git add'."
+            )
+        if fields.startswith(b"S") and not os.path.lexists(folder / os.fsdecode(path)):
+            raise Invalid(
+                f"{_shown(folder, path)} is not checked out, so the release would lack it. Run "
+                "'git sparse-checkout disable', or deploy from a full clone."
+            )
+        (submodules if fields[2:8] == _SUBMODULE_MODE else tracked).append(path)
+
+    untracked = _run(folder, "ls-files", "-z", "--others", "--exclude-standard").stdout
+    return Listing(tracked, submodules, untracked.split(b"\0")[:-1])
+
+
+def commit_of(folder: Path) -> str:
+    """Return the short name of the current commit, or "" before the first commit."""
+    done = _run(folder, "rev-parse", "--quiet", "--verify", "--short", "HEAD", may_say_no=True)
+    return done.stdout.decode().strip()
+
+
+def has_changes(folder: Path) -> bool:
+    """Return whether a tracked file below a folder differs from the current commit."""
+    options = "--porcelain", "--untracked-files=no", "--ignore-submodules=untracked"
+    return bool(_run(folder, "status", *options, "--", ".").stdout)
+
+
+def origin_of(folder: Path) -> str:
+    """Return the last part of the URL of Git's ``origin`` without ".git", or "" if there is none.
+
+    Raises:
+        Invalid: The folder is in a repository, but Git fails.
+    """
+    if not is_in_repository(folder):
+        return ""
+
+    # A repository that merely surrounds the project, such as a home directory, says nothing of it.
+    if not (os.path.lexists(folder / ".git") or _run(folder, "ls-files", "-z").stdout):
+        return ""
+
+    url = _run(folder, "config", "--get", "remote.origin.url", may_say_no=True).stdout
+    # Credentials may be before the host or in a query.
+    path = re.sub(r"^[\w+.-]+://[^/]*|[?#].*", "", url.decode(errors="replace").strip())
+    name = re.split(r"[/:@]", path.rstrip("/").removesuffix(".git").rstrip("/"))[-1]
+    return visible(name)
+
+
+def _run(
+    folder: Path, *arguments: str, may_say_no: bool = False
+) -> subprocess.CompletedProcess[bytes]:
+    """Run Git, or raise ``Invalid``. With ``may_say_no``, the exit code 1 is an answer."""
+    variables = {name: text for name, text in os.environ.items() if name not in _LOCATING_VARIABLES}
+    variables |= {"GIT_DISCOVERY_ACROSS_FILESYSTEM": "1", "GIT_OPTIONAL_LOCKS": "0"}
+    problem = f"{_shown(folder)} is in a Git repository, but"
+
+    try:
+        done = subprocess.run(
+            ["git", *arguments],
+            cwd=folder,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            check=False,
+        )
+    except OSError as error:
+        raise Invalid(
+            f"{problem} git cannot be run ({error.strerror}). Install Git, which knows the files "
+            "that must not be sent."
+        ) from None
+
+    if done.returncode != 0 and not (may_say_no and done.returncode == 1):
+        said = visible(" ".join(os.fsdecode(done.stderr).split()).removeprefix("fatal: "))
+        raise Invalid(f"{problem} git fails: {sentence(said)} Make 'git status' work there.")
+    return done
+
+
+def _shown(folder: Path, path: bytes = b"") -> str:
+    return visible(str(folder / os.fsdecode(path)))
