@@ -98,6 +98,9 @@ class ServicePool:
         serving: The endpoints that a call can reach, including its retries.
         shared_versions: The versions between which the first attempts are divided. It is empty
             if all first attempts go to one version.
+        old_version: The one of ``shared_versions`` that was there first, or None if that is empty.
+        canary: The new version of the active rollout, or None if there is none.
+        is_between_versions: Whether there are ``shared_versions`` or a ``canary``, for hot paths.
         emptied_ns: The time at which the pool last lost its only usable instance. It is in the
             distant past if that has never happened.
         on_ejected: A callback that receives each endpoint when it is ejected.
@@ -145,6 +148,9 @@ class ServicePool:
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         self.serving: tuple[TrackedEndpoint, ...] = ()
         self.shared_versions = frozenset[str]()
+        self.old_version: str | None = None
+        self.canary: str | None = None
+        self.is_between_versions = False
         self.pick_now = self._refuse
         self.emptied_ns = LONG_AGO
 
@@ -306,6 +312,9 @@ class ServicePool:
         self.serving = routing.serving
         versions = routing.called_versions()
         self.shared_versions = versions if len(versions) > 1 else frozenset[str]()
+        self.old_version = routing.oldest_of(versions) if self.shared_versions else None
+        self.canary = routing.canary
+        self.is_between_versions = bool(self.shared_versions) or self.canary is not None
 
         self._shares_updated_ns = now_ns
         self._shares_due_ns = min(due_ns, self._weights_expire_ns)

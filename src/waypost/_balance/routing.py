@@ -263,6 +263,26 @@ class Routing:
         return frozenset({endpoint.record.instance.version for endpoint in self._common.endpoints})
 
     @property
+    def canary(self) -> str | None:
+        """The new version of the active rollout, or None if there is none."""
+        rollout = self._rule.active_rollout if self._rule else None
+        return rollout.version if rollout else None
+
+    def oldest_of(self, versions: frozenset[str]) -> str:
+        """Return the version that has served for longest, of some that get first attempts.
+
+        The answer depends only on the registry's data, so all consumers agree on it.
+        """
+        canary = self.canary
+        records = [each.record for each in self.serving if each.instance.version in versions]
+
+        def age_of(record: Record) -> tuple[bool, int, str]:
+            version = record.instance.version
+            return version == canary, record.since_ms, version
+
+        return min(records, key=age_of).instance.version
+
+    @property
     def groups_in_use(self) -> Iterable[Group]:
         return self.groups.values() if self.versions else (self._common,)
 

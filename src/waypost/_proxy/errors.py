@@ -102,6 +102,7 @@ def response_of(error: ProxyError, request: Request | None) -> Part[Response]:
         headers += (
             (b"Content-Type", b"text/plain; charset=utf-8"),
             (b"X-Content-Type-Options", b"nosniff"),
+            (b"Cache-Control", b"no-store"),  # The cause may be a canary, which is soon gone.
             (b"Content-Length", b"%d" % len(text)),
         )
 

@@ -23,6 +23,7 @@ from waypost._protocol.reports.traffic import InstanceCounts
 HTML = b"content-type", b"text/html; charset=utf-8"
 BROWSER = {"user-agent": "Mozilla/5.0"}
 NAVIGATION = BROWSER | {"accept": "text/html,*/*", "upgrade-insecure-requests": "1"}
+FETCH = BROWSER | {"sec-fetch-dest": "empty", "sec-fetch-site": "same-origin"}
 
 
 class Site:
@@ -36,6 +37,8 @@ class Site:
         self.received: list[tuple[str, dict[bytes, bytes]]] = []
         """The version and the headers of each request that has reached a replica."""
         self.busy_responses = 0
+        self.given_headers: list[tuple[bytes, bytes]] = []
+        """The headers of the responses to ``/given/STATUS``."""
         self.rows: list[InstanceCounts] = []
         server.features.traffic.shortest_s = 0.05
         server.features.traffic.on_counts.append(lambda _, __, rows, ___: self.rows.extend(rows))
@@ -58,6 +61,8 @@ class Site:
             return 200, cached
         if path in ("/", f"/{version}/") or path.startswith("/spa/"):
             return 200, [HTML, (b"set-cookie", b"session=1"), *cached]
+        if path.startswith("/given/"):
+            return int(path.split("/")[2]), self.given_headers
         if path == "/moved":
             return 302, [(b"location", f"/{version}/".encode())]
         if path.startswith("/hops/"):
@@ -85,6 +90,18 @@ class Site:
         await self.get("/api")
         pool = router_of(self.balancer).routes["orders.waypost"].service.pool
         await wait_until(lambda: pool.explain(pool.pick()).version_share, "the proxy has the split")
+
+    async def start_canary(self, version: str) -> None:
+        async with waypost.connect(str(self.server.native_address)) as registry:
+            await registry.start_rollout("orders", version, steps=[50], hold=600)
+        await self.get("/api")
+        pool = router_of(self.balancer).routes["orders.waypost"].service.pool
+        await wait_until(lambda: pool.canary == version, "the proxy knows the canary")
+
+    async def from_earlier_tab(self, headers: dict[str, str]) -> set[str]:
+        """Return the versions that get several requests without a cookie."""
+        self.browser.cookies.clear()
+        return {(await self.browser.post("/api", headers=headers)).text for _ in range(8)}
 
     async def reported(self) -> Counter[tuple[str, str]]:
         """Return the attempts by their role in a page and their status, once all are reported."""
@@ -340,3 +357,96 @@ async def test_page_fails_once_and_all_of_its_requests_are_reported(site: Site) 
     routes = site.server.features.traffic.routes_of("orders")
     assert [(route.route, route.failures) for route in routes] == [("POST /broken", 3)]
     assert [b"waypost-page" in headers for _, headers in site.received] == [False] + [True] * 11
+
+
+@pytest.mark.parametrize(("old", "canary"), [("v1", "v2"), ("v2", "v1")])
+async def test_earlier_tab_stays_on_the_old_version_and_is_not_judged(
+    site: Site, old: str, canary: str
+) -> None:
+    await site.start_canary(canary)
+
+    assert await site.from_earlier_tab(FETCH | {"next-action": "1"}) == {old}
+    assert await site.reported() == {("", ""): 1, ("part", ""): 8}
+
+    await site.load(canary)
+    assert (await site.browser.post("/api", headers=FETCH | {"next-action": "1"})).text == canary
+
+
+async def test_earlier_tab_stays_on_the_old_version_after_the_acceptance(site: Site) -> None:
+    await site.start_canary("v2")
+    async with waypost.connect(str(site.server.native_address)) as registry:
+        await registry.promote_rollout("orders", "v2")
+    pool = router_of(site.balancer).routes["orders.waypost"].service.pool
+    await wait_until(lambda: pool.canary is None, "the rollout has ended")
+
+    assert await site.from_earlier_tab(FETCH | {"next-action": "1"}) == {"v1"}
+
+
+async def test_canary_of_an_api_with_an_admin_page_gets_the_calls_of_other_pages(
+    site: Site,
+) -> None:
+    await site.start_canary("v2")
+    await site.get("/spa/admin", "document")
+    await site.get("/api")
+
+    assert await site.from_earlier_tab(FETCH | {"referer": "http://shop/spa/admin"}) == {"v1"}
+    assert await site.from_earlier_tab(FETCH | {"referer": "http://shop/cart"}) == {"v1", "v2"}
+    assert await site.from_earlier_tab(FETCH) == {"v1", "v2"}
+
+
+async def test_earlier_tab_is_recognized_by_the_requests_of_new_pages(site: Site) -> None:
+    await site.start_canary("v2")
+    await site.get("/", "document")
+    await site.get("/api")
+
+    assert await site.from_earlier_tab(FETCH) == {"v1"}
+    assert await site.from_earlier_tab({}) == {"v1", "v2"}
+
+
+async def test_shared_cache_may_store_only_the_files_of_a_canary(site: Site) -> None:
+    await site.start_canary("v2")
+    lasting = {
+        "cache-control": "s-maxage=31536000",
+        "cdn-cache-control": "max-age=600",
+        "vercel-cdn-cache-control": "max-age=600",
+        "surrogate-control": "max-age=600",
+        "x-accel-expires": "600",
+        "expires": "Fri, 01 Jan 2100 00:00:00 GMT",
+    }
+    forbidden = {"cache-control": "no-store", "x-accel-expires": "0"}
+    cases = [
+        ("200", "text/html", False),
+        ("200", "text/x-component", False),
+        ("200/user.png", "application/json", False),
+        ("200", "", False),
+        ("304", "", False),
+        ("301/a.js", "", False),
+        ("404/a.png", "image/png", False),
+        ("200", "text/javascript; charset=utf-8", True),
+        ("200", "image/avif", True),
+        ("200/a.woff2", "application/octet-stream", True),
+        ("304/a.css", "", True),
+    ]
+
+    for path, kind, is_file in cases:
+        for given in lasting, {}:
+            headers = given | ({"content-type": kind} if kind else {})
+            site.given_headers = [(key.encode(), value.encode()) for key, value in headers.items()]
+            seen = {}
+            while len(seen) < 2:  # A bot sends no headers of a browser.
+                got = (await site.browser.get(f"/given/{path}")).headers
+                seen[site.received[-1][0]] = {name: got[name] for name in lasting if name in got}
+            assert seen == {"v1": given, "v2": given if is_file else forbidden}, (path, kind)
+
+
+async def test_canary_that_gets_every_call_is_not_cached_either(site: Site) -> None:
+    await site.start_canary("v2")
+    async with waypost.connect(str(site.server.native_address)) as registry:
+        for name in "v1-a", "v1-b":
+            await registry.drain("orders", name)
+    pool = router_of(site.balancer).routes["orders.waypost"].service.pool
+    await wait_until(lambda: not pool.shared_versions, "the old version gets no calls")
+    site.given_headers = [(b"cache-control", b"max-age=600, no-transform")]
+
+    response = await site.browser.get("/given/200")
+    assert (response.text, response.headers["cache-control"]) == ("v2", "no-store, no-transform")

@@ -116,9 +116,10 @@ class HttpCall(ProxyCall[Attempt]):
         fields = self.request.by_name
         has_page_cookie = b"cookie" in fields and COOKIE_PREFIX in fields[b"cookie"]
         service = self.route.service
-        if has_page_cookie or service.pool.shared_versions:
-            has_affinity_key = self.key is not None
-            self._page = page_request_of(self.request, service, has_key=has_affinity_key)
+        if has_page_cookie or service.pool.is_between_versions:
+            self._page = page_request_of(
+                self.request, service, self.port.own_pages, has_key=self.key is not None
+            )
 
         if self._page is None or self._page.version is None:
             step = self.first()

@@ -19,7 +19,7 @@ from waypost._proxy.outbound.pages import NO_PAGE_LOAD, PageRequest
 def after_page_response(
     call: BalancedCall[Attempt], page: PageRequest, started: StartedCall, attempt: Attempt
 ) -> Step | None:
-    """Record a response to a browser, and return the call's next step.
+    """Record a response, and return the call's next step.
 
     ``attempt`` has the response, and ``started`` is the balancer's record of that attempt.
 

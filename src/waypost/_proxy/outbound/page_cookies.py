@@ -30,7 +30,7 @@ class Load(NamedTuple):
 
     version: str
     id: bytes
-    """A random value, or b"" if the load has already failed."""
+    """A random value, or b"" if the load has already failed or was not seen."""
     redirects: int
     """The number of redirects in a row that have led to this request."""
 

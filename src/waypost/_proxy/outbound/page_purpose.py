@@ -74,5 +74,10 @@ def _guess_purpose(request: Request) -> Purpose:
     return "page" if is_like_page else "other"
 
 
+def has_file_suffix(request: Request) -> bool:
+    """Return True if a request's path ends like that of a script, a style, a font or an image."""
+    return request.target.partition(b"?")[0].lower().endswith(_CODE_SUFFIXES + _IMAGE_SUFFIXES)
+
+
 def _is_prefetch(request: Request) -> bool:
     return b"sec-purpose" in request.by_name

@@ -10,6 +10,9 @@ A *page load* is the request for a page, together with the requests that the pag
    ``missing_files``.
 4. A rollout counts a page load as one call. The page's other requests do not count as calls, but
    their errors can make the page load fail.
+5. A page from before the release or from a cache has no cookie. Its requests go to the old version,
+   and a rollout does not count them. See ``own_pages``.
+6. A cache would keep a canary's responses after its rejection, so it may store only the files.
 
 The *purpose* of a request decides how it is treated. A *dependent page* is one that belongs to the
 page that has requested it, such as a frame or the result of a form.
@@ -31,6 +34,7 @@ from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._net.http.stream import Request, Response
 from waypost._protocol.calls.call_target import PAGE_HEADER
 from waypost._protocol.reports.page_loads import PagePart
+from waypost._proxy.outbound.own_pages import OwnPages
 from waypost._proxy.outbound.page_cookies import (
     Load,
     cookie_names,
@@ -41,7 +45,7 @@ from waypost._proxy.outbound.page_cookies import (
     set_cookie,
     take_cookies,
 )
-from waypost._proxy.outbound.page_purpose import Purpose, purpose_of
+from waypost._proxy.outbound.page_purpose import Purpose, has_file_suffix, purpose_of
 
 NO_PAGE_LOAD: Final = PagePart()
 """Marks an attempt that a rollout counts neither as a call nor as a part of any page load."""
@@ -58,18 +62,23 @@ A login takes about half as many. Browsers give up after 20, so the same navigat
 a version that works.
 """
 _REDIRECTS: Final = 301, 302, 303, 307, 308
-_SHARED_CACHE_HEADERS: Final = frozenset((
-    b"cdn-cache-control", b"cloudflare-cdn-cache-control", b"surrogate-control", b"x-accel-expires",
-))  # fmt: skip
-"""The headers that override ``Cache-Control`` in a CDN or in nginx."""
+_CACHE_HEADERS: Final = b"surrogate-control", b"edge-control", b"expires"
+"""Headers that some shared caches obey instead of ``Cache-Control``."""
+_FILE_TYPES: Final = (
+    "text/javascript", "application/javascript", "application/x-javascript", "application/wasm",
+    "text/css", "font/", "application/font-", "application/x-font-", "image/",
+)  # fmt: skip
+_VAGUE_TYPES: Final = "", "application/octet-stream", "binary/octet-stream"
+"""The types of a file that its server does not recognize. A 304 has no type either."""
+_FILE_STATUSES: Final = 200, 206, 304
 _PAGE_HEADER: Final = PAGE_HEADER.encode()
 """The header with which the proxy marks a page's other requests."""
 
 
 def page_request_of(
-    request: Request, service: LiveService, *, has_key: bool
+    request: Request, service: LiveService, own_pages: OwnPages, *, has_key: bool
 ) -> "PageRequest | None":
-    """Remove the proxy's cookies from a request. Return None if it is not a part of a page load.
+    """Remove the proxy's cookies from a request. Return None if it needs no other treatment.
 
     ``has_key`` is True if the call has an affinity key. The cookies are then ignored, because the
     key selects the instance that has the visitor's state.
@@ -78,19 +87,14 @@ def page_request_of(
     if _PAGE_HEADER in request.by_name:
         request.remove((_PAGE_HEADER,))
 
-    versions = service.pool.shared_versions
     cookies = take_cookies(request, service.name)
-    if not versions and not cookies:
+    if not service.pool.is_between_versions and not cookies:
         return None
-
-    purpose = purpose_of(request)
-    if purpose == "other" and not cookies:
-        return None
-    return PageRequest(request, purpose, service.name, cookies, versions, uses_cookies=not has_key)
+    return PageRequest(request, service, own_pages, cookies, uses_cookies=not has_key)
 
 
 class PageRequest:
-    """One request of a browser: the version that it must go to, and the cookies of its response.
+    """One request: the version that it must go to, and the cookies and caching of its response.
 
     The call sends the request to ``version``, counts each attempt as ``part_for`` says, and passes
     each response to ``mark``.
@@ -104,23 +108,27 @@ class PageRequest:
     def __init__(
         self,
         request: Request,
-        purpose: Purpose,
-        service: str,
+        service: LiveService,
+        own_pages: OwnPages,
         cookies: dict[bytes, bytes],
-        versions: frozenset[str],
         *,
         uses_cookies: bool,
     ) -> None:
         """Find the page load that a request follows, and prepare the request for its instance.
 
-        ``cookies`` are the proxy's own cookies that the request has carried. ``versions`` are those
-        that share the calls, and are empty if one version gets them all.
+        ``cookies`` are the proxy's own cookies that the request has carried.
         """
-        self._purpose = purpose
+        pool = service.pool
+        versions = pool.shared_versions
+        purpose = purpose_of(request)
+        self._request = request
+        self._purpose: Purpose = purpose
+        self._own_pages = own_pages
+        self._canary = pool.canary
         self._cookies = cookies
         self._versions = versions
         self._uses_cookies = uses_cookies
-        self._page_cookie, self._redirect_cookie = cookie_names(service)
+        self._page_cookie, self._redirect_cookie = cookie_names(service.name)
         self.started_without_file: StartedCall | None = None
 
         self._load: Load | None
@@ -133,6 +141,10 @@ class PageRequest:
             self._load = None
         else:
             self._load = load_in(cookies.get(self._page_cookie, b""), versions)
+            if self._load is not None:
+                own_pages.note_request(request)
+            elif pool.old_version is not None and own_pages.claim(request):
+                self._load = Load(pool.old_version, id=b"", redirects=0)
 
         self.version = None if self._load is None else self._load.version
         self._next_redirect = 1 if self._load is None else self._load.redirects + 1
@@ -176,6 +188,11 @@ class PageRequest:
 
     def mark(self, response: Response, version: str) -> None:
         """Set the cookies and the caching headers of a response from this version."""
+        if version == self._canary and not self._may_outlast_canary(response):
+            _forbid_caching(response)
+        if self._versions and response.status == 200:
+            self._learn_from(response)
+
         if self.is_lacking(response):  # The file may exist after a release or a rollback.
             _forbid_caching(response)
         elif not self._versions:  # One version gets all calls again.
@@ -186,6 +203,23 @@ class PageRequest:
             self._end_redirects(response)
             if _is_html(response):
                 self._mark_page(response, version)
+
+    def _may_outlast_canary(self, response: Response) -> bool:
+        """Return True for a script, a style, a font or an image, and for gRPC, which none cache."""
+        kind = response.content_type.lower()
+        if kind.startswith("application/grpc"):
+            return True
+        if response.status not in _FILE_STATUSES:
+            return False
+        if kind in _VAGUE_TYPES:
+            return self._purpose in _FILES or has_file_suffix(self._request)
+        return kind.startswith(_FILE_TYPES)
+
+    def _learn_from(self, response: Response) -> None:
+        if self._purpose == "page" and _is_html(response):
+            self._own_pages.note_page(self._request)
+        elif response.content_type.startswith("text/x-component"):  # React's server components
+            self._own_pages.note_page_data(self._request)
 
     def _expire_cookies(self, response: Response) -> None:
         """Delete the proxy's cookies with a new page, since a rollback may revive their version."""
@@ -230,5 +264,13 @@ def _is_html(response: Response) -> bool:
 
 
 def _forbid_caching(response: Response) -> None:
-    response.remove(_SHARED_CACHE_HEADERS)
-    response.set(b"Cache-Control", b"no-store")
+    fields = response.by_name
+    # ``no-transform`` keeps a gateway from compressing, and thus delaying, a stream of events.
+    forbids_changes = b"no-transform" in fields.get(b"cache-control", b"").lower()
+    response.remove([name for name in fields if _is_cache_header(name)])
+    response.set(b"Cache-Control", b"no-store, no-transform" if forbids_changes else b"no-store")
+    response.set(b"X-Accel-Expires", b"0")  # nginx is often told to ignore ``Cache-Control``.
+
+
+def _is_cache_header(name: bytes) -> bool:
+    return name in _CACHE_HEADERS or name.endswith(b"-cache-control")  # As in CDN-Cache-Control

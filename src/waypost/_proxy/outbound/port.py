@@ -29,6 +29,7 @@ from waypost._proxy.loop_errors import LOG_EVERY_S
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.http1_pool import Http1Pool
 from waypost._proxy.outbound.http2_pool import Http2Pool
+from waypost._proxy.outbound.own_pages import OwnPages
 from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.resetter import Resetter
 from waypost._proxy.outbound.upstreams import Upstream
@@ -61,6 +62,7 @@ class LocalPort:
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
         self.visitor_errors = VisitorErrors(upstream.host)
+        self.own_pages = OwnPages()
 
         self.needs_tls = upstream.is_http and upstream.scheme in TLS_SCHEMES
         self.grpc_port = GrpcPort(upstream.port)
