@@ -1,4 +1,4 @@
-"""Runs the file's ``build`` in a new release folder, as root's helper on one machine.
+"""Runs the file's ``build`` in a new release folder, on one machine.
 
 The folder belongs to the application's build user only while the build runs. That user works in a
 transient unit with a program's restrictions, where only the folder and the cache are writable.
@@ -25,9 +25,11 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._application.files import DEFAULT_FILE
+from waypost._application.variables import ENV_FILE, env_file_name
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
-from waypost._deploy.on_machine import neighbors
+from waypost._deploy.on_machine import neighbors, survey
 from waypost._deploy.systemctl import UnitState, states_of, systemctl
 from waypost.errors import Rejected
 
@@ -49,7 +51,7 @@ _COMPARED_MAX: Final = 2**24
 _NOT_FOUND: Final = 127
 """The shell's exit code for a missing command."""
 _SETTINGS: Final = (
-    *units._RESTRICTIONS,  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    *units._RESTRICTIONS,  # pyright: ignore[reportPrivateUsage]
     "Type=exec",
     "RemainAfterExit=yes",  # Otherwise, a success would look like a unit that somebody has stopped.
     "KillSignal=SIGKILL",  # An unfinished release is deleted, so there is nothing to save.
@@ -125,7 +127,7 @@ class Build:
             root: "/", or the folder that stands for it in a test.
             source: The application, with its namespace.
             folder: The release folder, which must share no file with another one.
-            command: The text for ``sh -ec``.
+            command: The shell command as the file has it, with ``$$`` for a literal ``$``.
             variables: The variables that the command names. The output does not show their values.
             timeout_s: The time limit.
 
@@ -221,6 +223,7 @@ class Build:
     def _start_command(self, streams: Path) -> list[str]:
         builder = units.builder_of(self._source)
         cache = _cache_of(self._root, self._source)
+        system = survey._SYSTEM_PATH  # pyright: ignore[reportPrivateUsage]
         settings = (
             *_SETTINGS,
             f"User={builder}",
@@ -231,6 +234,8 @@ class Build:
             f"StandardInput=file:{streams}/input",
             f"StandardOutput=file:{streams}/output",
             f"Environment=HOME={cache}",
+            f"Environment=PATH={self._folder}/.venv/bin:{system}:{Path(sys.executable).parent}",
+            "Environment=PYTHONUNBUFFERED=1",
             # By default, uv warns that it cannot link to its cache, and downloads a missing Python
             # to the home folder, which no program can read.
             "Environment=UV_LINK_MODE=copy",
@@ -454,9 +459,9 @@ def _remove_access_lists(path: str) -> None:
 
 def _protected_files(folder: Path, source: str) -> dict[str, tuple[str, bytes | None]]:
     """Return where the files that root reads or mounts over lead, and what they contain."""
-    _, dot, namespace = source.partition(".")
+    _, _, namespace = source.partition(".")
     found = dict[str, tuple[str, bytes | None]]()
-    for name in "services.toml", ".env", f".env{dot}{namespace}":
+    for name in DEFAULT_FILE, ENV_FILE, env_file_name(namespace):
         target = Path(os.path.realpath(folder / name))
         contents = None if os.path.lexists(target) else b""  # A mount point starts empty.
         if target.is_relative_to(os.path.realpath(folder)) and target.is_file():
@@ -469,7 +474,7 @@ def _protected_files(folder: Path, source: str) -> dict[str, tuple[str, bytes | 
 def _script(command: str, variables: Mapping[str, str]) -> bytes:
     """Return the input of the unit's shell. ``export`` is built in, so no process has arguments."""
     lines = [f"export {shlex.quote(f'{name}={value}')}" for name, value in variables.items()]
-    lines.append(f"exec /bin/sh -ec -- {shlex.quote(command)} </dev/null\n")
+    lines.append(f"exec /bin/sh -ec -- {shlex.quote(command.replace('$$', '$'))} </dev/null\n")
     return os.fsencode("\n".join(lines))
 
 
