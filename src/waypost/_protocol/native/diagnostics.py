@@ -272,6 +272,29 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     """The routes that fail most, or None if the client may not see them."""
 
 
+class VersionCalls(msgspec.Struct, frozen=True):
+    """The attempts on one version's instances in the reports that arrived at about one time."""
+
+    version: str
+    age_s: int
+    """The whole seconds since the first of these reports."""
+    calls: int
+    failed: int
+    """The attempts that got a server error or no response."""
+
+
+class RecentCalls(msgspec.Struct, frozen=True):
+    """The latest attempts on a service's registered instances.
+
+    Unlike ``TrafficFigures``, which are complete but up to 17 s late, they include every report
+    that has arrived.
+    """
+
+    is_called: bool
+    """Whether reports keep arriving. TCP connections do not count, as they hide their calls."""
+    versions: list[VersionCalls]
+
+
 ServiceState = Literal["healthy", "registered", "degraded", "down", "absent"]
 MissingCause = Literal["declared", "crashed", "called"]
 Cause = Literal[MissingCause, "unreachable", "rejecting", "failing", "instance", "impaired"]

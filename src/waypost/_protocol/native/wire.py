@@ -446,6 +446,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "splits",
         "rollouts",
         "traffic",
+        "calls",
         "routes",
         "whoami",
         "states",

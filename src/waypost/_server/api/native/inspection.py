@@ -52,6 +52,8 @@ async def _document_of(request: wire.Inspect, features: Features, reads: ReadVie
             return await diagnostics.traffic()
         case "traffic":
             return await diagnostics.service_traffic(validate_service(request.service))
+        case "calls":
+            return await diagnostics.recent_calls(validate_service(request.service))
         case "routes":
             return await diagnostics.routes()
         case "whoami":

@@ -21,6 +21,7 @@ from waypost._protocol.native.diagnostics import (
     PastChanges,
     PastService,
     PastSplit,
+    RecentCalls,
     ServiceDetails,
     ServiceHealth,
     ServiceTraffic,
@@ -314,6 +315,12 @@ class Diagnostics:
         traffic = await service_traffic(self._traffic, service, shown_as)
         routes = self._traffic.routes_of(service) if principal_may_inspect(service) else None
         return msgspec.structs.replace(traffic, routes=routes)
+
+    async def recent_calls(self, service: str) -> RecentCalls:
+        """Return the latest attempts on a service, by which a deploy judges a new version."""
+        self._node.admit("list")
+        require_request(wire.RESOLVE, "view the traffic of", service)
+        return await in_slices(self._traffic.recent_calls(service))
 
     async def routes(self, namespace: str = "") -> list[FailingRoute]:
         """Return the routes that fail most, among the services that the principal may inspect."""

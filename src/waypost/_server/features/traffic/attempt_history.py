@@ -58,6 +58,8 @@ class _Period(msgspec.Struct, gc=False):
     began_s: float
     succeeded: int = 0
     failed: int = 0
+    throttled: int = 0
+    """The failures with the status 429, which is no server error."""
     quickest: int = BUCKETS
     """The lowest latency bucket. The initial value is above all buckets."""
     median: int | None = None
@@ -97,6 +99,7 @@ class AttemptHistory(msgspec.Struct, gc=False):
         period = periods[-1]
         period.succeeded += succeeded
         period.failed += failed
+        period.throttled += min(counts.statuses.get("429", 0), failed)
         if counts.latency:
             period.quickest = min(period.quickest, *counts.latency)
             period.median = max(period.median or 0, counts.quantile_bucket(0.5) or 0)
@@ -158,6 +161,17 @@ class AttemptHistory(msgspec.Struct, gc=False):
         failed = sum(period.failed for period in periods)
         succeeded = sum(period.succeeded for period in periods)
         return FailureCount(failed, attempts=failed + succeeded)
+
+    def recent(self, now_s: float, seconds: float) -> list[tuple[int, FailureCount]]:
+        """Return the age in seconds of each recent period, with its server errors and attempts."""
+        return [
+            (
+                int(now_s - period.began_s),
+                FailureCount(period.failed - period.throttled, period.failed + period.succeeded),
+            )
+            for period in self.periods
+            if now_s - period.began_s <= seconds
+        ]
 
     def has_stopped_serving(self, service_total: int, reported_s: float) -> bool:
         """Return True if the instance has no recent success, because it fails or is avoided.

@@ -9,16 +9,22 @@ The callers and the providers are two *sides* that are judged separately, becaus
 the same attempt. Times are in seconds, on a clock that never jumps.
 """
 
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.native.diagnostics import RecentCalls, VersionCalls
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET
 from waypost._protocol.reports.traffic import OVERDUE_S, REPORT_S, Counts, InstanceCounts, bucket_of
-from waypost._server.features.traffic.attempt_history import RETAINED_S, AttemptHistory
+from waypost._server.features.traffic.attempt_history import (
+    RETAINED_S,
+    AttemptHistory,
+    FailureCount,
+)
 from waypost._server.features.traffic.instance_faults import (
     SLOW_BUCKET,
     InstanceFault,
@@ -38,6 +44,8 @@ _EXPIRY_INTERVAL_S: Final = 2 * REPORT_S
 """The minimum time between two searches for old reports, which saves CPU time."""
 _CALLERS_MAX: Final = 100
 """The number of callers that are retained for a service. Any client can invent their names."""
+_RECENT_S: Final = 60
+"""The age up to which ``recent`` returns attempts."""
 
 
 def _without_resets(counts: Counts) -> Counts:
@@ -61,6 +69,11 @@ def _combined(by_providers: InstanceFault, by_callers: InstanceFault) -> Instanc
     return fault._replace(stands_out=by_providers.stands_out or by_callers.stands_out)
 
 
+def _failures_and_attempts(periods: list[tuple[int, FailureCount]]) -> tuple[int, int]:
+    counts = [count for _, count in periods]
+    return sum(count.failed for count in counts), sum(count.attempts for count in counts)
+
+
 class _Service(msgspec.Struct, gc=False):
     """The recent reports on one service."""
 
@@ -70,6 +83,8 @@ class _Service(msgspec.Struct, gc=False):
     """The attempts that the callers report."""
     callers: dict[tuple[str, str], float] = {}
     """The time of the latest report of each consumer name and identity."""
+    called_s: float = -inf
+    """The time of the latest report from a source that sees calls, and not only connections."""
     succeeded_s: float = -inf
     """The time of the latest report with a success."""
     long_call_s: float = -inf
@@ -116,6 +131,8 @@ class InstanceCalls:
 
         side = service.by_callers if is_caller else service.by_providers
         side.reported_s = now_s
+        if reporter.source != "tcp":
+            service.called_s = now_s
         side.total += sum(row.counts.requests for row in rows)
         for row in rows:
             counts = _without_resets(row.counts) if reporter.source == "tcp" else row.counts
@@ -187,6 +204,38 @@ class InstanceCalls:
         for instance_id in by_providers.keys() & by_callers.keys():
             faults[instance_id] = _combined(by_providers[instance_id], by_callers[instance_id])
         return faults
+
+    def recent(
+        self,
+        name: ServiceName,
+        version_of: Callable[[InstanceId], str | None],
+        now_s: float,
+        silence_s: float,
+    ) -> Steps[RecentCalls]:
+        """Return the latest attempts on the instances for which ``version_of`` is not None.
+
+        The service is no longer called once it has had no report for ``silence_s``.
+        """
+        service = self._services.get(name)
+        if service is None or now_s - service.called_s > _RECENT_S:
+            return RecentCalls(is_called=False, versions=[])
+
+        calls = Counter[tuple[str, int]]()
+        failed = Counter[tuple[str, int]]()
+        for instance_id in {*service.by_callers.instances, *service.by_providers.instances}:
+            yield
+            histories = [side.instances.get(instance_id) for side in service.sides]
+            sides = [history.recent(now_s, _RECENT_S) for history in histories if history]
+            if not sides or (version := version_of(instance_id)) is None:
+                continue
+
+            # Both sides may report the same attempt, so take the one that has seen more.
+            for age_s, count in max(sides, key=_failures_and_attempts):
+                calls[version, age_s] += count.attempts
+                failed[version, age_s] += count.failed
+
+        rows = [VersionCalls(*key, calls[key], failed[key]) for key in sorted(calls)]
+        return RecentCalls(now_s - service.called_s <= silence_s, rows)
 
     def has_succeeded(self, name: ServiceName) -> bool:
         """Return True if a recent attempt on a service has succeeded."""

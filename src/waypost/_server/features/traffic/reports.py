@@ -17,7 +17,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._protocol.native import wire
-from waypost._protocol.native.diagnostics import FailingRoute
+from waypost._protocol.native.diagnostics import FailingRoute, RecentCalls
 from waypost._protocol.reports.traffic import (
     REPORT_S,
     CallCounts,
@@ -108,6 +108,17 @@ class Traffic:
         yield from self.instance_calls.expire(self._clock.now_s())
         yield from self.call_health.judge(self._clock.now_s(), exists, self.store.unreported)
         yield from self._routes.expire(self._clock.now_s())
+
+    def recent_calls(self, name: ServiceName) -> Steps[RecentCalls]:
+        """Return a service's latest attempts. The caller must check the reader's grant."""
+
+        def version_of(instance_id: str) -> str | None:
+            record = self._catalog().find(name, instance_id)
+            return None if record is None else record.instance.version
+
+        # A client's next period only begins with its next call, so allow for a pause between them.
+        silence_s = self.interval_ms / 1000 + 2 * _LATE_S
+        return self.instance_calls.recent(name, version_of, self._clock.now_s(), silence_s)
 
     def routes_of(self, name: ServiceName) -> list[FailingRoute]:
         """Return a service's failing routes. The caller must check that the reader may see them."""
