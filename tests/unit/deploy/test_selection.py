@@ -76,7 +76,7 @@ def test_git_decides_and_the_lines_say_what_was_sent_and_left_out(project: Path)
     assert selected.lines() == [
         f"The release has 7 files (12 B) from commit {head} with changes.",
         "Sent although untracked: new.py",
-        "Left out as variables or libraries: .env, a/.env.local, a/.venv/, a/prod.env",
+        "Left out by name: .env, a/.env.local, a/.venv/, a/prod.env",
         "Left out as readable only by the owner: id_rsa",
     ]
 
@@ -88,7 +88,7 @@ def test_secrets_libraries_and_special_files_stay_at_any_depth(
     if has_git:
         git(project, "init", "-q")
     write(project, "a/b/.env", "a/.ENV", "a/node_modules/b/c", ".env/bin/python", "keys/deep/key")
-    write(project, "a/__pycache__/b.pyc", "a/environment", "a/.envrc")
+    write(project, ".waypost/db/rows", "a/__pycache__/b.pyc", "a/environment", "a/.envrc")
     write(project, "a/b/key", mode=0o600)
     (project / "keys").chmod(0o700)
     (project / "empty").mkdir()
@@ -320,7 +320,7 @@ def test_included_folder_has_its_libraries_but_only_named_secrets(project: Path)
     built = {".gitignore", "dist/a.js", "dist/node_modules/b.js"}
     assert names(chosen(project, "dist")) == built
     assert chosen(project, "dist").notes == (
-        "Left out as variables or libraries: dist/.env",
+        "Left out by name: dist/.env",
         "Left out as readable only by the owner: dist/key",
     )
 

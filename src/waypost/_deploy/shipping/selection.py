@@ -27,6 +27,8 @@ from waypost.errors import Invalid
 __all__ = ["File", "Selection", "origin_of", "select"]
 
 _LIBRARY_FOLDERS: Final = b".venv", b"node_modules"
+_DATA_FOLDER: Final = b".waypost"
+"""``waypost up`` keeps the laptop's databases there."""
 _BYTECODE_FOLDER: Final = b"__pycache__"
 """Python rewrites it on the laptop, which would make a new release of the same code."""
 _CHUNK_BYTES: Final = 1 << 20
@@ -37,7 +39,7 @@ _PROGRESS_S: Final = 3.0
 
 _Reason = Literal["name", "mode", "env_file"]
 _REASONS: Final[dict[_Reason, str]] = {
-    "name": "Left out as variables or libraries",
+    "name": "Left out by name",
     "mode": "Left out as readable only by the owner",
     "env_file": "Left out as the --env-file",
 }
@@ -102,7 +104,7 @@ def select(
 
 
 class _Rule(NamedTuple):
-    """What is left out among paths that are not vouched for, besides files with variables."""
+    """What is left out among paths that are not vouched for, besides variables and data."""
 
     libraries: bool = True
     private: bool = True
@@ -110,7 +112,7 @@ class _Rule(NamedTuple):
     def reason_against(self, path: bytes, mode: int) -> _Reason | None:
         """Judge the last part of a path."""
         name = path.rpartition(b"/")[2].lower()  # macOS does not tell .env from .ENV.
-        if name.endswith(b".env") or name.startswith(b".env."):
+        if name.endswith(b".env") or name.startswith(b".env.") or name == _DATA_FOLDER:
             return "name"
         if self.libraries and name in _LIBRARY_FOLDERS:
             return "name"
