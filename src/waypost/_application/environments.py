@@ -90,7 +90,7 @@ def refuse_production_upstreams(program: LocalProgram) -> None:
                 raise program.invalid(
                     f"upstreams.{key}",
                     f"The address leads to {service}, which belongs to production. Let a variable "
-                    f"in {program.env_file.name} replace its host with "
+                    f"in {program.env_name} replace its host with "
                     f"{dotted_name(counterpart)}.waypost.",
                 )
 

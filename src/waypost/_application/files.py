@@ -8,7 +8,6 @@ up`` or in production.
 
 import os
 from collections.abc import Collection, Iterator
-from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
@@ -17,6 +16,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from waypost._application.entries import entry_of
+from waypost._application.order import check_order
 from waypost._application.programs import (
     FileProgram,
     ProgramKind,
@@ -101,6 +101,15 @@ def read_configuration(
     return configuration_of(read_documents(path), namespace, environment, stage)
 
 
+def configuration_in(file: Path, text: str) -> Configuration:
+    """Return the production configuration in a file's text, without the URLs of its webhooks."""
+    try:
+        document = parse_toml(text)
+    except ValueError as error:
+        raise Invalid(f"{file}: {error}") from None
+    return configuration_of(Documents(file, {file: document}), "", {})
+
+
 def read_documents(path: Path) -> Documents:
     """Parse a file or all files below a directory, or raise ``Invalid``."""
     files = list(_files_below(path)) if path.is_dir() else [path]
@@ -139,7 +148,7 @@ def configuration_of(
             full_name = qualified(program.name, namespace).lower()
             _add_once(programs, full_name, program)
 
-    _check_order(programs.values())
+    check_order(programs.values())
     _check_unique_names(entries)
     _check_dependencies(entries, programs.values(), namespace)
 
@@ -371,37 +380,6 @@ def _add_once(declared: dict[_K, _V], key: _K, value: _V) -> None:
     first = declared.setdefault(key, value)
     if first is not value:
         raise Invalid(f"{value.place}: The entry is already declared in {first.place}. Remove one.")
-
-
-def _check_order(programs: Collection[FileProgram]) -> None:
-    """Raise ``Invalid`` unless every ``after`` names jobs, and the jobs can run in some order."""
-    by_name = {program.name: program for program in programs}
-    jobs = [program.name for program in programs if program.kind == "job"]
-    for program in programs:
-        for name in program.table.after:
-            if name not in by_name:
-                fix = did_you_mean(name, jobs) or f" Add [{key_text(('jobs', name))}]."
-                raise program.invalid("after", f"There is no job {name!r}.{fix}")
-            _check_awaited(program, by_name[name])
-
-    predecessors = {name: by_name[name].table.after for name in jobs}
-    try:
-        TopologicalSorter(predecessors).prepare()
-    except CycleError as error:
-        cycle: list[str] = error.args[1][::-1]
-        message = f"The jobs wait for each other ({' after '.join(cycle)}). Remove one name."
-        raise by_name[cycle[0]].invalid("after", message) from None
-
-
-def _check_awaited(program: FileProgram, awaited: FileProgram) -> None:
-    """Raise ``Invalid`` unless ``awaited``, which the program names in ``after``, runs once."""
-    if awaited.kind != "job":
-        fix = "Name it in upstreams or calls" if awaited.kind == "service" else "Remove it"
-        message = f"{awaited.name} is a {awaited.kind}, which never ends. {fix}."
-        raise program.invalid("after", message)
-
-    if awaited.schedule:
-        raise program.invalid("after", f"{awaited.name} has a schedule. Remove one of the keys.")
 
 
 def _check_unique_names(entries: dict[EntryKey, Written]) -> None:

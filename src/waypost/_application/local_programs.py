@@ -158,7 +158,7 @@ def port_in_table(program: FileProgram, environment: Environment) -> str:
 def _directory_of(program: FileProgram, scope: Scope) -> Path:
     relative = scope.expand("directory", program.table.directory)
     directory = (program.file.parent / relative).absolute()
-    if not directory.is_dir():
+    if program.is_built and not directory.is_dir():
         raise program.invalid("directory", f"{directory} does not exist. Correct it.")
     return directory
 
@@ -171,8 +171,11 @@ def _data_folder_of(program: FileProgram, environment: Environment) -> Path:
 
 def _replicas_of(program: FileProgram, scope: Scope) -> int:
     text = scope.expand("replicas", str(program.table.replicas))
-    if not (text.isdecimal() and 1 <= int(text) <= MACHINE_REPLICAS_MAX):
-        raise program.invalid("replicas", f"The value is invalid. Use 1 to {MACHINE_REPLICAS_MAX}.")
+    if not (text.isdecimal() and int(text) <= MACHINE_REPLICAS_MAX):
+        raise program.invalid("replicas", f"The value is invalid. Use 0 to {MACHINE_REPLICAS_MAX}.")
+    if program.runs_once and not int(text):
+        message = "A job without a schedule cannot be paused. Use 1, or remove the job."
+        raise program.invalid("replicas", message)
     return int(text)
 
 

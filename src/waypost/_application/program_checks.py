@@ -62,8 +62,8 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
     """Return the file that a program's command runs.
 
     Returns:
-        The path, or None if it cannot be known yet. That is the case if the command's first word
-        expands to nothing, or must be searched in a PATH that the table itself sets.
+        The path, or None if it cannot be known yet. That is the case before the build, and if the
+        command's first word expands to nothing, or must be searched in a PATH that the table sets.
 
     Raises:
         Invalid: The file does not exist, or a variable of the command is not set.
@@ -74,6 +74,9 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
     known |= program.upstreams
     known |= program.expanded_env(known)
     name = program.expanded_command(known)[0]
+
+    if not program.is_built:
+        return None
 
     has_directory = Path(name).name != name
     if has_directory:

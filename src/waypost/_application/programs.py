@@ -48,6 +48,15 @@ _UNKNOWN: Final = "00000"
 ProgramKind = Literal["service", "worker", "job"]
 
 
+class Shipped(msgspec.Struct, frozen=True):
+    """What ``waypost deploy --from`` knows about a release, beyond the files in its folder."""
+
+    variables: dict[str, str]
+    """The application's variables on this machine, which take the place of ``.env``."""
+    is_built: bool = True
+    """If False, a directory or an executable may be missing, because the build creates it."""
+
+
 class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     """A program as a file describes it."""
 
@@ -70,11 +79,21 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     """The namespace that the file and the environment give to the program, or ""."""
     environment: str = ""
     """The environment that ``--namespace`` has selected, or "" for production."""
+    shipped: Shipped | None = None
 
     @property
     def env_file(self) -> Path:
-        """The only file that may provide the program's variables."""
+        """The only file that may provide the program's variables, unless they are ``shipped``."""
         return self.file.with_name(variables.env_file_name(self.environment))
+
+    @property
+    def env_name(self) -> str:
+        """Where the user sets the program's variables, for messages."""
+        return variables.SHIPPED_ENV_FILE if self.shipped else self.env_file.name
+
+    @property
+    def is_built(self) -> bool:
+        return self.shipped is None or self.shipped.is_built
 
     @property
     def dependencies(self) -> dict[str, str]:
@@ -92,6 +111,11 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     def schedule(self) -> str:
         """The times at which a job runs, with their variables, or ""."""
         return getattr(self.table, "schedule", "")
+
+    @property
+    def runs_once(self) -> bool:
+        """Whether the program is a job without a schedule."""
+        return self.kind == "job" and not self.schedule
 
     @property
     def variable_names(self) -> set[str]:

@@ -13,7 +13,7 @@ from waypost._application.variables import check_syntax, names_in
 from waypost._protocol.durations import parse_duration
 from waypost.errors import Invalid
 
-_PROVIDED_VARIABLES: Final = frozenset({"PATH", "HOME", "USER", "PWD", "CACHE_DIRECTORY"})
+BUILD_VARIABLES: Final = frozenset({"PATH", "HOME", "USER", "PWD", "CACHE_DIRECTORY"})
 """The variables that every build has."""
 
 
@@ -29,7 +29,7 @@ class ReleaseKeys(NamedTuple):
     @property
     def variable_names(self) -> set[str]:
         """The application's variables that the build names, with or without a default."""
-        return names_in(self.build) - _PROVIDED_VARIABLES
+        return names_in(self.build) - BUILD_VARIABLES
 
 
 def pop_release_keys(documents: dict[Path, dict[str, Any]]) -> ReleaseKeys:

@@ -43,8 +43,11 @@ class Scope:
         if not missing:
             return cls(program, {}, environment)
 
-        read = read_saved if is_saved(program.env_file) else read_env_file
-        in_file = read(program.env_file, environment)
+        if program.shipped:
+            in_file: Environment = program.shipped.variables
+        else:
+            read = read_saved if is_saved(program.env_file) else read_env_file
+            in_file = read(program.env_file, environment)
         from_env_file = {name: in_file[name] for name in in_file if name in missing}
         return cls(program, from_env_file, environment)
 
@@ -67,7 +70,7 @@ class Scope:
     def expand(self, key: str, text: str) -> str:
         """Replace the variables in the value of a key, or raise ``Invalid`` for that key."""
         try:
-            return variables.expanded(text, self.values, self.program.env_file.name)
+            return variables.expanded(text, self.values, self.program.env_name)
         except Invalid as error:
             raise self.program.invalid(key, error.message) from None
 
@@ -75,4 +78,4 @@ class Scope:
         """Return the place where a variable is set, for messages."""
         if name in self.environment:
             return "the environment"
-        return "env" if name in self.program.table.env else self.program.env_file.name
+        return "env" if name in self.program.table.env else self.program.env_name

@@ -14,6 +14,8 @@ Environment = Mapping[str, str]
 """The variables that are set, by name."""
 
 ENV_FILE: Final = ".env"
+SHIPPED_ENV_FILE: Final = "the file that you pass with --env-file"
+"""What a message names in place of ``.env`` in a deploy with ``--from``."""
 NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 _TEXT_IN_BRACES: Final = r"(?:[^{}]|\{[^{}]*\})*"
 """Matches text that may have one level of braces, as the default in ``${A:-${B}}`` has."""

@@ -4,7 +4,9 @@ import getpass
 import os
 import socket
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -13,15 +15,15 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.machine_options import chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
-from waypost._deploy import connection
-from waypost._deploy.on_machine import requests
-from waypost._deploy.planning import remote
+from waypost._deploy import connection, requests
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
+from waypost._deploy.shipping.receiver import Receiver
+from waypost._deploy.shipping.shipment import BuildFailed, Shipment, read_project
 from waypost._os.terminal import visible, warn
 from waypost._protocol.native.applications import short_name
 
 _THIS_MACHINE: Final = ""
-"""The target for which ``remote.connect`` starts a local process instead of ssh."""
+"""The target for which ``requests.connect`` starts a local process instead of ssh."""
 _COLORS: Final = {
     "accepted": "green",
     "done": "green",
@@ -60,7 +62,27 @@ class _Printer:
 
 
 @click.command()
-@click.argument("folder", default=".")
+@click.argument("folder", required=False)
+@click.option(
+    "--from",
+    "project_folder",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="PROJECT",
+    help="Copy this project to the machines, run its 'build' there, and deploy the result.",
+)
+@click.option(
+    "--env-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="With --from, replace the application's variables with those in this file or pipe. "
+    "[default: the machines keep theirs]",
+)
+@click.option(
+    "--rollback",
+    is_flag=True,
+    help="With --from, return to the previous release. After a failed or interrupted deploy, "
+    "return to the last one that succeeded.",
+)
 @click.option(
     "--ssh",
     "targets",
@@ -73,8 +95,9 @@ class _Printer:
 @click.option(
     "--namespace",
     metavar="NAME",
-    help="Deploy a separate environment, such as staging, with its own names, users and data. It "
-    "reads .env.NAME, and never .env. '/' selects production. [default: production]",
+    help="Deploy a separate environment, such as staging, with its own names, users, data and "
+    "variables. In FOLDER, it reads .env.NAME, and never .env. '/' selects production. "
+    "[default: production]",
 )
 @click.option("--dry-run", is_flag=True, help="Make all checks, and show what would change.")
 @click.option(
@@ -86,13 +109,13 @@ class _Printer:
     "--restart",
     multiple=True,
     metavar="NAME",
-    help="Replace the processes of a service or a worker, without a canary. FOLDER must be the "
-    "current release. Can be repeated.",
+    help="Replace the processes of a service or a worker, without a canary, in the current "
+    "release. Can be repeated.",
 )
 @click.option(
     "--remove",
     is_flag=True,
-    help="End the whole application, but keep its data. FOLDER must be the current release.",
+    help="End the whole application, but keep its data.",
 )
 @click.option(
     "--leave-data",
@@ -117,8 +140,8 @@ class _Printer:
 @click.option(
     "--same-application",
     is_flag=True,
-    help="Confirm that FOLDER is a release of the deployed application with its source, although "
-    "it is not beside the earlier releases.",
+    help="Confirm that this is the deployed application with its source, although PROJECT has "
+    "another Git origin, or FOLDER is not beside the earlier releases.",
 )
 @click.option(
     "--timeout",
@@ -131,7 +154,10 @@ class _Printer:
 @click.option(connection.SERVE_OPTION, "is_machine", is_flag=True, hidden=True)
 @json_option
 def deploy(
-    folder: str,
+    folder: str | None,
+    project_folder: Path | None,
+    env_file: Path | None,
+    rollback: bool,
     targets: str,
     namespace: str | None,
     dry_run: bool,
@@ -145,11 +171,18 @@ def deploy(
     timeout: float,
     is_machine: bool,
 ) -> int:
-    """Run the programs of FOLDER/services.toml under systemd, in place of the earlier release.
+    """Run the programs of services.toml under systemd, in place of the earlier release.
 
-    FOLDER must already be on every machine. Each program's old version runs until the new one is
-    accepted, and a faulty one is removed. To roll back, deploy the earlier folder. After an
-    interruption, run the command again. See docs/how-to/deploy.md.
+    \b
+      waypost deploy --ssh m1,m2 --from . --env-file production.env
+      waypost deploy --ssh m1,m2 --from .
+      waypost deploy --ssh m1,m2 --from . --rollback
+
+    Each program's old version runs until the new one is accepted, and a faulty one is removed.
+    After an interruption, run the command again. See docs/how-to/deploy.md.
+
+    Without --from, FOLDER is a release that you have put on every machine. It is the current
+    folder by default, and must be the current release for --restart and --remove.
 
     \b
     Exit codes: 0 deployed, 5 rejected, failed, not healthy, interrupted or not enforced.
@@ -164,42 +197,81 @@ def deploy(
     names = [name.strip() for name in targets.split(",") if name.strip()]
     if not names and sys.platform != "linux":
         raise click.UsageError("The programs run on Linux. Name such machines with --ssh.")
-    if targets and not folder.startswith("/"):
-        raise click.UsageError("With --ssh, FOLDER is on the machines. Give its absolute path.")
+    if project_folder is None:
+        if env_file or rollback:
+            raise click.UsageError("--env-file and --rollback need --from. Add '--from .'.")
+        if names and not (folder or "").startswith("/"):
+            raise click.UsageError(
+                "Name your project, as in '--from .', or give the absolute path of a FOLDER that "
+                "is already on the machines."
+            )
+    elif folder is not None:
+        raise click.UsageError("With --from, Waypost chooses the folder. Remove FOLDER.")
+    if rollback and (restart or remove):
+        raise click.UsageError("--rollback excludes --restart and --remove. Choose one of them.")
+    if remove and env_file:
+        raise click.UsageError("A removal needs no variables. Omit --env-file.")
 
-    environment = chosen_environment(namespace)
+    path = folder if folder and names else str(Path(folder or project_folder or ".").absolute())
+    options = DeployOptions(
+        timeout_s=timeout,
+        holder=f"{path} by {_user_name()} on {socket.gethostname()}",
+        ssh_targets=names,
+        environment=chosen_environment(namespace),
+        is_dry=dry_run,
+        leaves_data=leave_data,
+        without=[short_name(name) for name in without],
+        anyway=anyway,
+        skips_canaries=now,
+        restarted=restart,
+        is_removal=remove,
+        is_same_application=same_application,
+    )
+    if project_folder is not None:
+        return _ship_and_deploy(Path(path), env_file, options, is_rollback=rollback)
+
     with ExitStack() as stack:
-        machines = [stack.enter_context(remote.connect(name)) for name in names or [_THIS_MACHINE]]
-        path = folder if names else str(Path(folder).absolute())
-        options = DeployOptions(
-            timeout_s=timeout,
-            holder=f"{path} by {_user_name()} on {socket.gethostname()}",
-            ssh_targets=names,
-            environment=environment,
-            is_dry=dry_run,
-            leaves_data=leave_data,
-            without=[short_name(name) for name in without],
-            anyway=anyway,
-            skips_canaries=now,
-            restarted=restart,
-            is_removal=remove,
-            is_same_application=same_application,
-        )
+        planned = Deploy(_connect(stack, options), path, _Printer(), options)
+        return _perform(planned, planned.run, options)
 
-        run = Deploy(machines, path, _Printer(), options)
-        if dry_run:
-            run.describe()
-            return exits.OK
 
-        if remove and sys.stdin.isatty():
-            run.describe()
-            click.confirm("Remove the application?", abort=True, err=True)
+def _ship_and_deploy(
+    folder: Path, env_file: Path | None, options: DeployOptions, *, is_rollback: bool
+) -> int:
+    printer = _Printer()
+    has_files = not (is_rollback or options.restarted or options.is_removal)
+    project = read_project(folder, env_file, options.environment, printer, has_files=has_files)
 
+    with ExitStack() as stack:
+        machines = _connect(stack, options)
         try:
-            return exits.OK if run.run() else exits.NOT_AS_WANTED
-        except KeyboardInterrupt:
-            warn("The machines remove the versions that are not accepted. Run the command again.")
-            raise
+            with Shipment(machines, project, printer, options, is_rollback=is_rollback) as shipment:
+                planned = shipment.prepare()
+                return _perform(planned, partial(shipment.run, planned), options)
+        except BuildFailed as error:
+            printer.result("build", "", "failed", error.message)
+            return exits.NOT_AS_WANTED
+
+
+def _connect(stack: ExitStack, options: DeployOptions) -> list[Receiver]:
+    targets = options.ssh_targets or [_THIS_MACHINE]
+    return [stack.enter_context(requests.connect(target)) for target in targets]
+
+
+def _perform(planned: Deploy, run: Callable[[], bool], options: DeployOptions) -> int:
+    if options.is_dry:
+        planned.describe()
+        return exits.OK
+
+    if options.is_removal and sys.stdin.isatty():
+        planned.describe()
+        click.confirm("Remove the application?", abort=True, err=True)
+
+    try:
+        return exits.OK if run() else exits.NOT_AS_WANTED
+    except KeyboardInterrupt:
+        warn("The machines remove the versions that are not accepted. Run the command again.")
+        raise
 
 
 def _user_name() -> str:

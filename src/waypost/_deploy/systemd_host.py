@@ -9,7 +9,7 @@ import stat
 import subprocess
 import sys
 import tempfile
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, Final
 
 from waypost.errors import Rejected
@@ -185,11 +185,13 @@ def ensure_user(name: str, comment: str, home: str | Path) -> None:
         )
 
 
-def unreachable_part(path: Path) -> Path | None:
+def unreachable_part(path: Path, has_group_of: PurePath | None = None) -> Path | None:
     """Return the first part of a path that a user without groups cannot use, or None.
 
     Such a user must be able to enter each directory, also on the way to the target of a symlink,
     and to read the last part. A missing part is unreachable. Access control lists are ignored.
+
+    The user can enter the folders directly inside ``has_group_of``, through their groups.
     """
     here = Path("/")
     parts = list(path.absolute().parts)
@@ -207,7 +209,7 @@ def unreachable_part(path: Path) -> Path | None:
             if links > _LINKS_MAX:
                 return step
             parts = [*step.readlink().parts, *parts]  # Continue with the link's target.
-        elif stat.S_ISDIR(mode) and not mode & stat.S_IXOTH:
+        elif stat.S_ISDIR(mode) and not mode & stat.S_IXOTH and here != has_group_of:
             return step
         else:
             here = step

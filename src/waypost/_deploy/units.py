@@ -234,6 +234,8 @@ def _permissions(spec: UnitSpec) -> list[str]:
     lines = [f"CacheDirectory={cache}", "CacheDirectoryMode=0700"]
     if spec.volume_user:  # The program's own group can read its saved files.
         lines.append(f"SupplementaryGroups={spec.mark.account}")
+    if is_shipped(spec.folder):
+        lines.append(f"SupplementaryGroups={builder_of(spec.mark.source)}")
     if spec.has_data:
         lines += f"StateDirectory={spec.mark.account}", "StateDirectoryMode=0700"
 

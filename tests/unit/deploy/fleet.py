@@ -27,6 +27,7 @@ from waypost._deploy.on_machine.machine import Machine
 from waypost._deploy.planning.context import Clock
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
+from waypost._protocol.native.diagnostics import RecentCalls
 from waypost._protocol.versioned import require_version
 from waypost._protocol.versions import NEWEST
 from waypost.errors import Rejected, Unauthenticated, Unavailable
@@ -72,6 +73,8 @@ class Registry:
         self.unenforced = ""
         self.callers = dict[str, list[str]]()
         """The programs of other applications that call each service."""
+        self.traffic: Callable[[str], RecentCalls | None] = lambda _: RecentCalls(False, [])
+        """Returns the latest calls of a service."""
         self.tokens = dict[tuple[str, str], str]()
         self.record: ApplicationRecord | None = None
         self._issued = 0
@@ -142,6 +145,9 @@ class Registry:
         if "canary" in modes:
             return self._canary_verdict(f"start {name} {label} ")
         return Verdict("accepted", "It is up.", loopback="127.0.0.1" if "loopback" in modes else "")
+
+    async def calls(self, name: str) -> RecentCalls | None:
+        return self.traffic(name)
 
     async def abort(self, name: str, version: str) -> None:
         self._receive("abort", (name, self._fleet.plain(version)))
@@ -479,7 +485,7 @@ class Fleet:
         inside = str(path).removeprefix(str(self.folder))
         return Path(f"/opt{path}" if inside == str(path) else inside)
 
-    def _unreachable_part(self, path: Path) -> Path | None:
+    def _unreachable_part(self, path: Path, **_: object) -> Path | None:
         return Path(self.unreadable) if str(path).startswith(self.unreadable) else None
 
     def _require_systemd(self) -> None:

@@ -17,18 +17,17 @@ import msgspec
 import pytest
 
 from tests.support.waiting import TIMEOUT_S
-from waypost._deploy import connection
+from waypost._deploy import connection, requests
 from waypost._deploy.connection import Connection
 from waypost._deploy.greeting import greeting_for
 from waypost._deploy.messages import Beginning, Trial
-from waypost._deploy.on_machine import requests
 from waypost._deploy.on_machine.machine import Machine
 from waypost._deploy.operate import channel
-from waypost._deploy.planning import remote
+from waypost._deploy.shipping.receiver import Receiver
 from waypost.errors import Denied, Invalid, Rejected
 
 GREETING = requests.greeting()
-TRIAL = b'["trial",["api"]]'
+TRIAL = msgspec.msgpack.encode(["trial", ["api"]])
 
 
 class _Machine:
@@ -84,7 +83,7 @@ def _frames(*messages: bytes) -> bytes:
 
 
 def _serve(machine: _Machine, incoming: IO[bytes], outgoing: IO[bytes]) -> None:
-    requests.serve(cast("Machine", machine), Connection(incoming, outgoing))
+    requests.serve(cast("Receiver", machine), Connection(incoming, outgoing))
 
 
 def _greet_and_serve(machine: _Machine, incoming: IO[bytes], outgoing: IO[bytes]) -> None:
@@ -126,7 +125,7 @@ def _connected(machine: _Machine, target: str = "m2") -> Generator[Machine]:
         thread.start()
         _replace_process(patch, stdin, stdout)
 
-        with remote.connect(target) as proxy:
+        with requests.connect(target) as proxy:
             yield proxy
         thread.join(TIMEOUT_S)
 
@@ -177,7 +176,7 @@ def test_machine_does_not_respond_to_a_heartbeat() -> None:
 
     _serve(_Machine(), io.BytesIO(_frames(b"", TRIAL, b"")), responses)
 
-    response = msgspec.json.encode(requests.Response(Trial("running")))
+    response = msgspec.msgpack.encode(requests.Response(Trial("running")))
     assert responses.getvalue() == _frames(response)
 
 
@@ -220,7 +219,9 @@ def test_machine_cleans_up_after_an_unexpected_error() -> None:
     machine = _Machine()
 
     with pytest.raises(ZeroDivisionError):
-        _serve(machine, io.BytesIO(_frames(b'["trial",["bug"]]')), io.BytesIO())
+        _serve(
+            machine, io.BytesIO(_frames(msgspec.msgpack.encode(["trial", ["bug"]]))), io.BytesIO()
+        )
 
     assert machine.is_closed
 
@@ -228,7 +229,7 @@ def test_machine_cleans_up_after_an_unexpected_error() -> None:
 def test_own_machine_runs_this_python(monkeypatch: pytest.MonkeyPatch) -> None:
     words = _replace_process(monkeypatch, io.BytesIO(), io.BytesIO(GREETING))
 
-    with remote.connect(""):
+    with requests.connect(""):
         assert words == [sys.executable, "-P", "-m", "waypost", "deploy", "--as-machine"]
 
 
@@ -237,7 +238,7 @@ def test_other_machine_runs_waypost_as_root_through_ssh(monkeypatch: pytest.Monk
         monkeypatch, io.BytesIO(), io.BytesIO(b"waypost deploy is how we ship\nWelcome" + GREETING)
     )
 
-    with remote.connect("ann@m2"):
+    with requests.connect("ann@m2"):
         assert words[:-1] == ["ssh", "-T", "-o", "ServerAliveInterval=10", "--", "ann@m2"]
 
     shell, option, script = shlex.split(words[-1])
@@ -260,7 +261,7 @@ def test_machine_without_this_version_is_refused(
     stdin = _Input()
     _replace_process(monkeypatch, stdin, io.BytesIO(output))
 
-    with pytest.raises(kind, match=message), remote.connect("m2"):
+    with pytest.raises(kind, match=message), requests.connect("m2"):
         pass
 
     assert stdin.closed
@@ -274,19 +275,19 @@ def test_missing_response_means_a_lost_machine(
     _replace_process(monkeypatch, stdin(), io.BytesIO(GREETING))
 
     with (
-        remote.connect("m2") as proxy,
+        requests.connect("m2") as proxy,
         pytest.raises(connection.Lost, match="m2: The connection has ended"),
     ):
         proxy.trial("api")
 
 
 def test_command_sends_heartbeats_until_it_disconnects(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote, "_HEARTBEAT_S", 0.001)
+    monkeypatch.setattr(requests, "_HEARTBEAT_S", 0.001)
     stdin = _Input()
     _replace_process(monkeypatch, stdin, io.BytesIO(GREETING))
     earlier_threads = set(threading.enumerate())
 
-    with remote.connect("m2"):
+    with requests.connect("m2"):
         assert stdin.received.get(timeout=TIMEOUT_S) == _frames(GREETING)
         assert stdin.received.get(timeout=TIMEOUT_S) == _frames(b"")
         assert stdin.received.get(timeout=TIMEOUT_S) == _frames(b"")
@@ -338,7 +339,7 @@ def test_failure_of_ssh_differs_from_that_of_its_command(
 ) -> None:
     monkeypatch.setattr(connection, "_SSH", (sys.executable, "-c", f"exit({exit_code})"))
 
-    with pytest.raises(connection.Lost, match=deploy_message), remote.connect("m3"):
+    with pytest.raises(connection.Lost, match=deploy_message), requests.connect("m3"):
         pass
 
     with pytest.raises(connection.Lost, match=logs_message), channel.open_channel("m3", "logs"):

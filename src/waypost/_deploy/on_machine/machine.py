@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._application.programs import Shipped
 from waypost._client import machine_tokens
 from waypost._deploy import needrestart, systemd_host
 from waypost._deploy.messages import (
@@ -51,7 +52,7 @@ from waypost.errors import Denied, Rejected, Unauthenticated
 
 TOKEN_FILE: Final = Path("/etc/waypost.token")
 """The secret of a machine without a node."""
-_VERSION_KEY_PURPOSE: Final = "deploy"
+VERSION_KEY_PURPOSE: Final = "deploy"
 """Derives the key for the hashes in versions from the cluster secret."""
 _NODE_PROOF_PURPOSE: Final = "copy of"
 """Derives the secret with which a machine proves that it has a node, and may be trusted."""
@@ -87,19 +88,25 @@ class Machine:
         self._has_begun = False
         """Whether ``begin`` was called and ``withdraw`` was not, so that trials may exist."""
         self._lock: ApplicationLock | None = None
+        self._source = ""
+        self._shipped: Shipped | None = None
+        """The variables of a deploy with ``--from``."""
 
     # Preparing a deploy
 
     def open_release(self, folder: str, environment: str = "", is_removal: bool = False) -> str:
         """Read and check this machine's copy of the release, and return the machine's name."""
         systemd_host.require_systemd()
-        self._release = read_release(folder, self._name, environment, is_removal=is_removal)
+        self._release = read_release(
+            folder, self._name, environment, is_removal=is_removal, shipped=self._shipped
+        )
+        self._source = self._release.source
         self._installation = Installation(self._release, self._name, self._root)
         return self._name
 
     def lock(self, description: str) -> None:
         """Keep other deploys away until ``close``. Their error shows this one's description."""
-        self._lock = ApplicationLock(self._root, self._release.source)
+        self._lock = ApplicationLock(self._root, self._source)
         self._lock.acquire(description, self._name)
 
     def survey(self, members: tuple[str, ...] = ()) -> Survey:
@@ -140,7 +147,7 @@ class Machine:
         self._registry = DeployRegistry(self._server, release)
         # The stored key keeps the versions the same after a rotation of the cluster secret.
         self._version_key = installation.state.key() or self._registry.secret_for(
-            _VERSION_KEY_PURPOSE
+            VERSION_KEY_PURPOSE
         )
         return replace(
             survey,

@@ -47,8 +47,15 @@ from waypost._protocol.native.applications import (
     identity_of,
 )
 from waypost._protocol.native.declarations import DeclaredService
-from waypost.errors import Rejected, Unavailable, UnknownRollout, UnknownService
+from waypost._protocol.native.diagnostics import RecentCalls
+from waypost.errors import Rejected, Unavailable, UnknownRollout, UnknownService, WaypostError
 from waypost.model._names import qualified
+
+
+def secret_for(server: str, purpose: str, source: str) -> str:
+    """Derive one of an application's secrets from the token in a node's connection string."""
+    token = parse_connection_string(server).token
+    return hmac.digest(token.encode(), f"{purpose} {source}".encode(), "sha256").hex()
 
 
 class DeployRegistry:
@@ -136,9 +143,7 @@ class DeployRegistry:
 
     def secret_for(self, purpose: str) -> str:
         """Return a secret that every machine with a node can compute by itself."""
-        token = parse_connection_string(self._server).token
-        message = f"{purpose} {self._release.source}"
-        return hmac.digest(token.encode(), message.encode(), "sha256").hex()
+        return secret_for(self._server, purpose, self._release.source)
 
     # The record, which is the history of the application's deploys
 
@@ -189,6 +194,14 @@ class DeployRegistry:
                 return replace(verdict, loopback=loopback)
         except Unavailable as error:
             return Verdict("unknown", f"The registry is unavailable. {error.message}")
+
+    async def calls(self, name: str) -> RecentCalls | None:
+        """Return a service's latest calls, or None if the node is unavailable or too old."""
+        try:
+            async with self._connect() as registry:
+                return await verdicts.recent_calls(registry, self._declared_names[name])
+        except WaypostError:
+            return None
 
     async def abort(self, name: str, version: str) -> None:
         """End the rollout of a version that has failed in a way that the registry cannot see."""

@@ -34,7 +34,8 @@ def check(release: ReleaseFolder, files: UnitFiles, state: MachineState) -> None
     """Raise ``Rejected`` if the grammar would change a value that an accepted program has."""
     versions = {name: accepted.version for name, accepted in files.accepted().items()}
 
-    if not all(state.saved_file(*each, _MARK_SUFFIX).exists() for each in versions.items()):
+    are_marked = all(state.saved_file(*each, _MARK_SUFFIX).exists() for each in versions.items())
+    if not (are_marked or release.is_shipped):
         _check_webhooks(release)
 
     for name, program in release.programs.items():
@@ -43,8 +44,9 @@ def check(release: ReleaseFolder, files: UnitFiles, state: MachineState) -> None
         environment = variables_of(release.path, files.account(name), program)
         changed = set(_changed_variables(program, environment, predecessors.items(), state))
         if changed:
+            place = "--env-file" if program.shipped else program.env_file
             raise Rejected(
-                f"{program.env_file}: {name} would get another value for "
+                f"{place}: {name} would get another value for "
                 f"{', '.join(sorted(changed))} than the one in use, because an earlier Waypost "
                 "read $ and \\ differently. Write the value in use in single quotes, and deploy. "
                 f"You can change it afterward. The values in use are in {state.directory}/*.env, "
@@ -88,7 +90,9 @@ def _changed_variables(
         saved = state.saved_file(predecessor, version, "env")
         mark_file = state.saved_file(predecessor, version, _MARK_SUFFIX)
         is_marked = mark_file.exists()
-        is_edited = is_marked and program.env_file.stat().st_mtime >= mark_file.stat().st_mtime
+        is_edited = is_marked and (
+            bool(program.shipped) or program.env_file.stat().st_mtime >= mark_file.stat().st_mtime
+        )
         if is_edited or not saved.exists():
             continue
 
@@ -102,7 +106,8 @@ def _changed_variables(
 
 def _earlier_values(program: LocalProgram, environment: Environment) -> dict[str, str]:
     """Return the values that an earlier build would have given a program from its ``.env``."""
-    if not program.from_env_file:
+    # Only the values of --env-file reach a machine, so any of its lines may be ambiguous.
+    if program.shipped or not program.from_env_file:
         return {}
 
     file = program.env_file

@@ -105,7 +105,10 @@ def read_release(
     file = folder / DEFAULT_FILE
     text = read_user_file(file)
     env_variables = shipped.variables if shipped else read_env_file(env_path, {})
-    configuration = _read_application(file, env_variables, is_removal=is_removal)
+    configuration = read_configuration(file, "", env_variables)
+    require_application(file, configuration, needs_programs=not is_removal)
+    if is_removal:
+        configuration = configuration._replace(entries={}, programs={})
     configuration = in_environment(configuration, environment)
 
     names = _names_in_record(configuration)
@@ -139,19 +142,15 @@ def read_release(
     )
 
 
-def _read_application(file: Path, env_variables: Environment, *, is_removal: bool) -> Configuration:
-    """Read services.toml, which must name its application and have a program to deploy."""
-    configuration = read_configuration(file, "", env_variables)
+def require_application(file: Path, configuration: Configuration, *, needs_programs: bool) -> None:
+    """Raise ``Invalid`` unless services.toml names its application, and has a program to deploy."""
     if configuration.source == str(file.resolve()):  # The path is the default source.
         raise Invalid(f'{file} does not name the application. Begin it with source = "shop".')
     if environment_of(configuration.source):
         raise Invalid(f"{file}: The source has a dot, which marks an environment. Use a hyphen.")
 
-    if is_removal:
-        return configuration._replace(entries={}, programs={})
-    if not configuration.programs:
+    if needs_programs and not configuration.programs:
         raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
-    return configuration
 
 
 def _names_in_record(configuration: Configuration) -> dict[str, str]:
@@ -227,6 +226,12 @@ def _spec_of(
         prerequisites=tuple(sorted(prerequisites)),
         volumes=program.table.volumes,
     )
+
+
+def is_placed_on(program: FileProgram, env_variables: Environment, machine: str) -> bool:
+    """Return True if a program runs on a machine, or raise ``Invalid`` if that cannot be known."""
+    machines = _machines_of(program, env_variables)
+    return not isinstance(machines, tuple) or machine in machines
 
 
 def _machines_of(

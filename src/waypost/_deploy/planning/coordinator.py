@@ -25,7 +25,7 @@ from waypost._deploy.planning.context import Clock, DeployContext
 from waypost._deploy.planning.fleet import Fleet, survey_fleet
 from waypost._deploy.planning.plan import Plan, listed, make_plan
 from waypost._deploy.planning.recognition import recognize, stale_tokens
-from waypost._deploy.planning.record import newest_record
+from waypost._deploy.planning.record import Shipping, newest_record
 from waypost._deploy.planning.record_writer import RecordWriter
 from waypost._deploy.planning.release import Releaser
 from waypost._deploy.planning.reporting import (
@@ -37,6 +37,7 @@ from waypost._deploy.planning.reporting import (
 from waypost._deploy.planning.schedule import Schedule
 from waypost._deploy.planning.trials import Failed
 from waypost._deploy.planning.withdrawal import Withdrawal
+from waypost._deploy.units import is_shipped
 from waypost._protocol.native.applications import ApplicationRecord
 from waypost.errors import WaypostError
 
@@ -67,6 +68,8 @@ class DeployOptions(NamedTuple):
     """``--remove``: Remove the whole application."""
     is_same_application: bool = False
     """``--same-application``: Allow a folder in another place than the earlier releases."""
+    shipping: Shipping | None = None
+    """``--from``: The machines are locked already, and have the release and its variables."""
 
 
 class Deploy:
@@ -82,8 +85,10 @@ class Deploy:
     ) -> None:
         self._reporter = reporter
         self._anyway = options.anyway
+        self._shipping = options.shipping
 
-        holder = None if options.is_dry else options.holder  # A dry run takes no locks.
+        # A dry run takes no locks.
+        holder = None if options.is_dry or options.shipping else options.holder
         fleet = survey_fleet(
             machines, folder, holder, options.environment, is_removal=options.is_removal
         )
@@ -120,6 +125,11 @@ class Deploy:
             timeout_s=options.timeout_s,
             ssh_targets=options.ssh_targets,
         )
+
+    @property
+    def record(self) -> ApplicationRecord:
+        """The application's record, with this deploy's changes so far."""
+        return self._writer.record
 
     def describe(self) -> None:
         """Show what ``run`` would change."""
@@ -229,7 +239,7 @@ class Deploy:
     def _finish(self) -> bool:
         """Accept the release, and return True if everything is as its file says."""
         try:
-            self._writer.complete()
+            self._writer.complete(self._shipping)
             self._end_absent_machines()
             are_healthy = self._schedule.wait_for(self._releaser.health.check_doubtful())
             have_stayed_up = self._releaser.health.check_started()
@@ -245,7 +255,7 @@ class Deploy:
         """Record the application's end, and return True if nothing of it remains in force."""
         source = self._plan.record.source
         try:
-            self._writer.complete()
+            self._writer.complete(self._shipping)
             self._end_absent_machines()
             for machine in self._fleet.machines.values():
                 machine.remove_remains()
@@ -257,7 +267,8 @@ class Deploy:
             )
             return False
 
-        self._reporter.note(f"{source} is removed. Its data, volumes, users and releases stay.")
+        kept = "volumes and users" if self._shipping else "volumes, users and releases"
+        self._reporter.note(f"{source} is removed. Its data, {kept} stay.")
         return True
 
     def _end_absent_machines(self) -> None:
@@ -280,7 +291,9 @@ class Deploy:
         folders = list[str]()
         for machine in self._fleet.machines.values():
             folders += machine.folders()
-        self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
+        folders = [folder for folder in folders if not is_shipped(folder)]  # The user owns these.
+        if folders or not self._shipping:
+            self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
 
         if outcome.unenforced:
             self._reporter.warning(
@@ -319,7 +332,7 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
     """Return the plan, or raise an error if a safeguard forbids it."""
     if options.is_removal:
         safeguards.check_removal(fleet, record)
-    elif not options.is_same_application:
+    elif not (options.is_same_application or options.shipping):
         safeguards.check_location(record, fleet.lead_survey.folder)
     if options.restarted:
         safeguards.check_restart(fleet, record, options.restarted)

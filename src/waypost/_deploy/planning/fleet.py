@@ -10,15 +10,18 @@ deployed elsewhere. The facts that all machines share are therefore taken from t
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from waypost._application.variables import env_file_name
 from waypost._deploy.messages import Survey
 from waypost._deploy.on_machine.machine import Machine
+from waypost._deploy.units import is_shipped
 from waypost._protocol.native.applications import environment_of
 from waypost.errors import Invalid, Rejected
+
+_M = TypeVar("_M", bound=Machine)
 
 
 class Fleet(NamedTuple):
@@ -87,32 +90,15 @@ def survey_fleet(
         environment: The value of ``--namespace``, or "" for production.
         is_removal: Whether the machines treat the file as empty, apart from the application's name.
     """
-    by_name = dict[str, Machine]()
-    for machine in machines:
-        name = machine.open_release(folder, environment, is_removal)
-        if name in by_name:
-            raise Invalid(
-                f"{name}: Two machines have this host name. Name each machine once, and give each "
-                "its own host name."
-            )
-        by_name[name] = machine
-
-    if holder is not None:
-        # All deploys lock in alphabetical order. Otherwise, two of them could each take one lock,
-        # and both would fail at the other's.
-        for name in sorted(by_name):
-            by_name[name].lock(holder)
+    names = [machine.open_release(folder, environment, is_removal) for machine in machines]
+    by_name = locked(names, machines, holder)
 
     lead_name, *other_names = by_name
     lead = by_name[lead_name].survey()
     surveys = {lead_name: lead} | {name: by_name[name].survey(lead.members) for name in other_names}
     # Only a machine with a node knows ``version_key``, the secret for the hashes in versions.
-    lead_has_node = bool(lead.version_key)
-    if not lead_has_node:
-        raise Rejected(
-            f"{lead_name} has no node, so it cannot apply the file. Begin --ssh with a machine "
-            "that has one."
-        )
+    if not lead.version_key:
+        raise lead_without_node(lead_name)
 
     for name, survey in surveys.items():
         if survey.file_digest != lead.file_digest:
@@ -125,6 +111,31 @@ def survey_fleet(
 
     _require_own_identities(surveys)
     return Fleet(by_name, surveys)
+
+
+def locked(names: Sequence[str], machines: Sequence[_M], holder: str | None) -> dict[str, _M]:
+    """Return the machines by their host names, and lock them unless ``holder`` is None."""
+    by_name = dict[str, _M]()
+    for name, machine in zip(names, machines, strict=True):
+        if name in by_name:
+            raise Invalid(
+                f"{name}: Two machines have this host name. Name each machine once, and give each "
+                "its own host name."
+            )
+        by_name[name] = machine
+
+    if holder is not None:
+        # All deploys lock in alphabetical order. Otherwise, two of them could each take one lock,
+        # and both would fail at the other's.
+        for name in sorted(by_name):
+            by_name[name].lock(holder)
+    return by_name
+
+
+def lead_without_node(name: str) -> Rejected:
+    return Rejected(
+        f"{name} has no node, so it cannot apply the file. Begin --ssh with a machine that has one."
+    )
 
 
 def _require_own_identities(surveys: dict[str, Survey]) -> None:
@@ -144,7 +155,9 @@ def _require_own_identities(surveys: dict[str, Survey]) -> None:
 
 
 def _env_file_of(survey: Survey) -> str:
-    return env_file_name(environment_of(survey.source))
+    return (
+        "--env-file" if is_shipped(survey.folder) else env_file_name(environment_of(survey.source))
+    )
 
 
 def _require_same_placement(machine: str, survey: Survey, lead: Survey) -> None:

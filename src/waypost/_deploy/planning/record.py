@@ -41,6 +41,15 @@ class Attempt(NamedTuple):
     """Whether the files differ from those of the folder's previous deploy."""
 
 
+class Shipping(NamedTuple):
+    """What the record says about a deploy with ``--from``, once that has succeeded."""
+
+    origin: str
+    variables: str
+    is_rollback: bool
+    """Whether the user has asked for ``--rollback``, which no later rollback should undo."""
+
+
 def newest_record(fleet: Fleet, stored: ApplicationRecord, version: int) -> ApplicationRecord:
     """Return the application's record, from that of the registry and the machines' copies.
 

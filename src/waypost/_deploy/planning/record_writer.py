@@ -27,7 +27,7 @@ from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.planning import placements
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.plan import Plan
-from waypost._deploy.planning.record import with_success
+from waypost._deploy.planning.record import Shipping, with_success
 from waypost._deploy.planning.record_limits import bounded
 from waypost._deploy.planning.step import Step
 from waypost._protocol.native.application_requests import validate_put_application
@@ -134,24 +134,35 @@ class RecordWriter:
             with suppress(WaypostError):
                 self._write_to_registry()
 
-    def complete(self) -> None:
-        """Accept the release, which stops all programs on the absent machines."""
+    def complete(self, shipping: Shipping | None) -> None:
+        """Accept the release, which stops all programs on the absent machines.
+
+        This one write also makes a new ``--env-file`` the application's.
+        """
         for name in self.record.programs:
             self._retire(name, self._absent_machines(name))
 
         release = self._plan.attempt.release
         releases = self.record.releases
         is_removal = self._fleet.is_removal
-        if not (release.is_accepted or is_removal):
+        if shipping and not shipping.is_rollback and release.folder != self.record.current:
+            release = replace(release, previous=self.record.current)
+
+        if release.is_accepted:
+            releases = tuple(release if own.folder == release.folder else own for own in releases)
+        elif not is_removal:
             others = [other for other in releases if other.folder != release.folder]
             releases = (*others, replace(release, is_accepted=True))
 
+        shipping = None if is_removal else shipping
         self.record = replace(
             self.record,
             completed=self.number,
             current="" if is_removal else release.folder,
             unfinished=(),
             releases=releases,
+            origin=shipping.origin if shipping else "",
+            variables=shipping.variables if shipping else "",
         )
         self._write()
 

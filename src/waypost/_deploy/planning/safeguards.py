@@ -10,6 +10,7 @@ from pathlib import PurePosixPath
 
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.plan import Plan, listed
+from waypost._deploy.units import is_shipped
 from waypost._protocol.native.applications import (
     APPLICATIONS_MAX,
     ApplicationRecord,
@@ -40,6 +41,14 @@ def check_location(record: ApplicationRecord, folder: str) -> None:
     if not current or folder in (*accepted, *record.unfinished):
         return
 
+    if is_shipped(current):
+        raise Rejected(
+            f"{record.source} is deployed with --from, and {folder} would replace it. If the "
+            "folder is another application, change its source. Otherwise, use --from, or add "
+            "--same-application."
+        )
+
+    accepted = [known for known in accepted if not is_shipped(known)]
     # After a rollback to the first release, the next one is its nearest neighbor.
     position = accepted.index(current) if current in accepted else len(accepted)
     neighbors = accepted[:position][-1:] or accepted[position + 1 :][:1]
@@ -50,6 +59,17 @@ def check_location(record: ApplicationRecord, folder: str) -> None:
             f"{folder} would replace {current} as the application {record.source}, but is not in "
             f"{home}. If it is another application, change its source. Otherwise, add "
             "--same-application."
+        )
+
+
+def check_origin(record: ApplicationRecord, origin: str) -> None:
+    """Raise ``Rejected`` if a project is not the one from which the application was deployed."""
+    if record.origin and origin.lower() != record.origin.lower():
+        own = f"has the Git origin {origin}" if origin else "has no Git origin"
+        raise Rejected(
+            f"The application {record.source} was deployed from the repository {record.origin}, "
+            f"but this project {own}. If it is another application, change its source. Otherwise, "
+            "add --same-application."
         )
 
 
@@ -69,9 +89,8 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
             )
 
     folder = fleet.lead_survey.folder
-    if not record.current:
-        raise Rejected(f"{record.source} is not deployed. Deploy it without --restart.")
-    if folder != record.current:
+    if folder != restarted_release(record):
+        _refuse_folder_for_shipped(record, record.current)
         raise Rejected(
             f"{folder} is not the current release of {record.source}. Name {record.current}, or "
             "deploy without --restart."
@@ -85,8 +104,18 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
         )
 
 
+def restarted_release(record: ApplicationRecord) -> str:
+    """Return the folder in which ``--restart`` works, or raise ``Rejected``."""
+    if not record.current:
+        raise Rejected(f"{record.source} is not deployed. Deploy it without --restart.")
+    return record.current
+
+
 def check_removal(fleet: Fleet, record: ApplicationRecord) -> None:
-    """Raise ``Rejected`` unless the application is deployed, and the user has named its release."""
+    """Raise ``Rejected`` unless the application is deployed, and the user has named its release.
+
+    With ``--from``, the user names the project instead, which ``check_origin`` checks.
+    """
     installed = set[str]()
     for survey in fleet.surveys.values():
         installed.update(accepted.folder for accepted in survey.accepted.values())
@@ -99,12 +128,18 @@ def check_removal(fleet: Fleet, record: ApplicationRecord) -> None:
 
     folders = _current_folders(record, installed)
     folder = fleet.lead_survey.folder
-    if folders and folder not in folders:
+    if folders and folder not in folders and not is_shipped(folder):
+        _refuse_folder_for_shipped(record, folders[0])
         raise Rejected(
             f"{folder} is not the current release of {record.source}, and --remove ends the whole "
             f"application. If you want that, name {folders[0]}. To get rid of an old release, "
             "delete its folder."
         )
+
+
+def _refuse_folder_for_shipped(record: ApplicationRecord, current: str) -> None:
+    if is_shipped(current):
+        raise Rejected(f"{record.source} is deployed with --from. Name its project with --from.")
 
 
 def _current_folders(record: ApplicationRecord, installed: Collection[str]) -> list[str]:

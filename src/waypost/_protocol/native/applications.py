@@ -92,6 +92,11 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     volumes: dict[str, tuple[str, ...]] = {}
     """The paths of the program's volumes, by machine."""
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the program has no replicas on any of its machines."""
+        return bool(self.machines) and not any(each.replicas for each in self.machines.values())
+
     def current_name(self, machine: str) -> str:
         """Return the name of a replica's machine, which may have been renamed since its start."""
         if machine not in self.machines:
@@ -109,6 +114,8 @@ class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a deploy of the folder has succeeded."""
     revision: int = 0
     """The edition of the folder's contents. It grows when a deploy finds the files changed."""
+    previous: Annotated[str, since(V2)] = ""
+    """The folder that was current when ``--from`` deployed this one, apart from rollbacks."""
 
 
 class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,6 +152,10 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The latest versions of each service whose rejection a deploy has seen."""
     id: Annotated[str, since(V2)] = ""
     """A random text that tells this record from another cluster's record of the same source."""
+    origin: Annotated[str, since(V2)] = ""
+    """The last part of the Git origin of the project that ``--from`` has deployed, or ""."""
+    variables: Annotated[str, since(V2)] = ""
+    """A keyed hash of the ``--env-file`` that is in force, or "" if none is."""
 
     @property
     def is_removed(self) -> bool:

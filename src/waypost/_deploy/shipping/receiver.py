@@ -1,0 +1,235 @@
+"""The requests that a deploy with ``--from`` adds to those of a ``Machine``. They run as root."""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from waypost._application.env_file import read_env_file
+from waypost._application.files import DEFAULT_FILE, Configuration, configuration_in
+from waypost._application.programs import Shipped
+from waypost._application.release_keys import BUILD_VARIABLES
+from waypost._application.variables import SHIPPED_ENV_FILE, env_file_name, expanded
+from waypost._client.admin import read_application
+from waypost._consensus.storage.files import create_directory, sync_to_disk
+from waypost._deploy import systemd_host
+from waypost._deploy.on_machine import registry
+from waypost._deploy.on_machine.machine import TOKEN_FILE, VERSION_KEY_PURPOSE, Machine
+from waypost._deploy.on_machine.survey import read_release
+from waypost._deploy.on_machine.unit_files import UnitFiles
+from waypost._deploy.shipping import build
+from waypost._deploy.shipping.build import Build, BuildState
+from waypost._deploy.shipping.releases import Releases
+from waypost._deploy.shipping.variables import Share, StoredShares, hash_of, needed_names
+from waypost._deploy.state import MachineState
+from waypost._deploy.units import is_shipped, releases_folder
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    ApplicationState,
+    environment_of,
+)
+from waypost._server.transport.operator_socket import find_operator_connection_string
+from waypost._user_files import read_user_file
+from waypost.errors import Denied, Invalid, Rejected, Unauthenticated
+
+_PASS_FILE: Final = "Pass the application's variables with --env-file."
+
+
+class Unfinished(msgspec.Struct, frozen=True):
+    """A command that has begun, and has not succeeded. The record misses its copy and its build."""
+
+    target: str
+    """The release that the command deploys."""
+    return_to: str
+    """The release that ``--rollback`` deploys next. That is ``target`` if this is a rollback."""
+    completed: int
+    """The ``completed`` of the record when the command began."""
+
+
+class History(msgspec.Struct, frozen=True):
+    """What the first machine knows about the application's earlier deploys."""
+
+    state: ApplicationState
+    copy: ApplicationRecord | None
+    unfinished: Unfinished | None
+    key: str
+    """The secret for hashes of variables."""
+
+
+class Receiver(Machine):
+    """This machine. ``open_application`` comes before the other requests of this class."""
+
+    releases: Releases
+    _state: MachineState
+    _shares: StoredShares
+    _configuration: Configuration
+    _share: Share
+    _build: Build | None = None
+
+    def open_application(self, source: str) -> str:
+        """Choose the application, and return the machine's name. Nothing is changed."""
+        systemd_host.require_systemd()
+        directory = self._root / releases_folder(source).relative_to("/")
+        if directory.resolve() != directory:  # A unit's path shows that its release is shipped.
+            raise Rejected(f"{directory} leads through a link. Use a mount for another disk.")
+
+        self._source = source
+        self._state = MachineState(self._root, source)
+        self._state.inheritance()  # This refuses the files of a later format.
+        self._shares = StoredShares(self._state.directory)
+        self.releases = Releases(self._root, source)
+        return self._name
+
+    def history(self) -> History | None:
+        """Return the earlier deploys, or None if this machine has no admin's access."""
+        server = find_operator_connection_string() or (TOKEN_FILE.exists() and f"@{TOKEN_FILE}")
+        if not server:
+            return None
+        try:
+            state = asyncio.run(read_application(server, self._source))
+        except (Denied, Unauthenticated):
+            return None
+
+        file = self._unfinished_file
+        mark = file.read_bytes() if file.exists() else b"null"
+        return History(
+            state=state,
+            copy=self._state.record_copy(),
+            unfinished=msgspec.json.decode(mark, type=Unfinished | None),
+            key=self._state.key() or registry.secret_for(server, VERSION_KEY_PURPOSE, self._source),
+        )
+
+    def mark_unfinished(self, unfinished: Unfinished | None) -> None:
+        """Store the command that has begun, or forget it."""
+        file = self._unfinished_file
+        if unfinished is not None:
+            self._create_state_directory()
+            systemd_host.write_file(file, msgspec.json.encode(unfinished), 0o600)
+        elif file.exists():
+            file.unlink()
+            sync_to_disk(file.parent)
+
+    def file_of(self, folder: str) -> str:
+        """Return the services.toml of a release on this machine."""
+        return read_user_file(Path(folder, DEFAULT_FILE))
+
+    # Variables
+
+    def use_variables(self, text: str, share: Share | None, in_force: str, is_lead: bool) -> None:
+        """Choose the variables for this deploy, and check that none is missing.
+
+        Args:
+            text: The release's services.toml.
+            share: This machine's part of a new ``--env-file``, or None to use the stored one.
+            in_force: The hash of the ``--env-file`` that the record names, or "".
+            is_lead: Whether this is the first machine.
+        """
+        self._configuration = configuration_in(Path(DEFAULT_FILE), text)
+        self._share = share or self._stored_share(in_force)
+        values = self._share.values
+
+        needed = needed_names(self._configuration, values, self._name, is_lead=is_lead)
+        if lacking := sorted(needed & self._share.names - values.keys()):
+            raise Rejected(f"This machine lacks {', '.join(lacking)}. {_PASS_FILE}")
+
+        try:
+            known = dict.fromkeys(BUILD_VARIABLES, "") | values
+            expanded(self._configuration.release.build, known, SHIPPED_ENV_FILE)
+        except Invalid as error:
+            raise Invalid(f"{DEFAULT_FILE}: build: {error.message}") from None
+        self._shipped = Shipped(values)
+
+    def forgo_variables(self) -> None:
+        """Choose no variables, for a removal."""
+        self._shipped = Shipped({})
+
+    def build_hash(self, key: str) -> str:
+        """Return the hash of the build's variables, or "" if it gets none."""
+        variables = self._build_variables()
+        return hash_of(variables, key) if variables else ""
+
+    def store_variables(self, file_hash: str) -> None:
+        """Store the chosen variables, which are in force once the record has their hash."""
+        self._create_state_directory()
+        self._shares.store(file_hash, self._share)
+
+    def keep_variables(self, file_hashes: list[str]) -> None:
+        """Delete the stored variables of all other files."""
+        self._shares.keep_only(file_hashes)
+
+    # A new release
+
+    def prepare_copy(self) -> None:
+        build.end_leftover(self._root, self._source)
+        build.ensure_builder(self._source)
+
+    def check_unbuilt(self, folder: str) -> None:
+        """Check a release before its build, which may be long. ``open_release`` then allows it."""
+        self._shipped = Shipped(self._share.values, is_built=False)
+        read_release(folder, self._name, environment_of(self._source), shipped=self._shipped)
+
+    def start_build(self, folder: str) -> None:
+        keys = self._configuration.release
+        variables = self._build_variables()
+        self._shipped = Shipped(self._share.values)
+        self._build = Build(
+            self._root, self._source, folder, keys.build, variables, keys.build_timeout_s
+        )
+
+    def poll_build(self) -> BuildState:
+        assert self._build is not None
+        return self._build.poll()
+
+    def stop_build(self) -> None:
+        if self._build is not None:
+            self._build.stop()
+
+    # The end
+
+    def remove_shipped(self) -> None:
+        """Delete the variables, the releases and the build's cache of a removed application."""
+        self._shares.keep_only(())
+        self.releases.prune([])
+        build.delete_cache(self._root, self._source)
+
+    def close(self) -> None:
+        """Also end a build."""
+        try:
+            self.stop_build()
+        finally:
+            super().close()
+
+    @property
+    def _unfinished_file(self) -> Path:
+        return self._state.directory / "unfinished.json"
+
+    def _create_state_directory(self) -> None:
+        for directory in self._state.directory.parent, self._state.directory:
+            create_directory(directory)
+
+    def _stored_share(self, in_force: str) -> Share:
+        if not in_force:
+            return Share(names=self._names_in_own_folders())
+
+        share = self._shares.read(in_force)
+        if share is None:
+            raise Rejected(
+                f"This machine is new, or has missed a change of the variables. {_PASS_FILE}"
+            )
+        return share
+
+    def _names_in_own_folders(self) -> frozenset[str]:
+        """Return the variables with which the programs run from the user's own release folders."""
+        names = set[str]()
+        for accepted in UnitFiles(self._root, self._source).accepted().values():
+            if not is_shipped(accepted.folder):
+                with suppress(Invalid):
+                    file = Path(accepted.folder, env_file_name(environment_of(self._source)))
+                    names.update(read_env_file(file, {}))
+        return frozenset(names)
+
+    def _build_variables(self) -> dict[str, str]:
+        names = self._configuration.release.variable_names
+        return {name: value for name, value in self._share.values.items() if name in names}

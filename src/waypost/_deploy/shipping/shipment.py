@@ -1,0 +1,405 @@
+"""Runs a deploy with ``--from``: it ships a release and its variables, and deploys that folder.
+
+The machines stay locked from the copy to the pruning. A rollback and a restart use a release that
+the machines have, and take only the application's name from the project.
+"""
+
+import hashlib
+import queue
+import tempfile
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple, Self, TypeVar
+
+from waypost._application.environments import in_environment
+from waypost._application.files import DEFAULT_FILE, configuration_in
+from waypost._application.variables import Environment
+from waypost._deploy import units
+from waypost._deploy.connection import in_background
+from waypost._deploy.on_machine.survey import require_application
+from waypost._deploy.planning import safeguards
+from waypost._deploy.planning.coordinator import Deploy, DeployOptions
+from waypost._deploy.planning.fleet import lead_without_node, locked
+from waypost._deploy.planning.plan import listed
+from waypost._deploy.planning.record import Shipping, repaired
+from waypost._deploy.planning.reporting import Reporter
+from waypost._deploy.shipping import copying, selection
+from waypost._deploy.shipping.receiver import History, Receiver, Unfinished
+from waypost._deploy.shipping.selection import Selection
+from waypost._deploy.shipping.variables import hash_of, read_variables, share_of
+from waypost._protocol.native.applications import ApplicationRecord
+from waypost._protocol.versions import V2
+from waypost._user_files import read_user_file
+from waypost.errors import Invalid, Rejected, WaypostError
+
+_NAME_DIGITS: Final = 12
+"""The length of a release's name. Two of a thousand releases are equal once in 500 million."""
+_KEPT_RELEASES: Final = 5
+
+_T = TypeVar("_T")
+
+
+class BuildFailed(Rejected):
+    """The build has failed on a machine."""
+
+
+class Project(NamedTuple):
+    """The user's folder, and the variables of ``--env-file`` if that is given."""
+
+    folder: Path
+    text: str
+    """The contents of services.toml."""
+    source: str
+    """The application's name, with its environment."""
+    origin: str
+    variables: Environment | None
+    files: Selection | None
+    """The files to ship, or None for a rollback, a restart and a removal."""
+
+
+def read_project(
+    folder: Path, env_file: Path | None, environment: str, reporter: Reporter, *, has_files: bool
+) -> Project:
+    """Read and check all that a deploy needs from this computer, or raise ``Invalid``."""
+    file = folder / DEFAULT_FILE
+    if not file.is_file():
+        raise Invalid(f"{file} does not exist. Name your project's folder with --from.")
+
+    configuration = configuration_in(file, text := read_user_file(file))
+    require_application(file, configuration, needs_programs=has_files)
+    source = in_environment(configuration, environment).source
+    variables = read_variables(env_file) if env_file else None
+
+    files = None
+    if has_files:
+        files = selection.select(folder, configuration.release.include, env_file, reporter.progress)
+        reporter.note("\n".join(files.lines()))
+    return Project(folder, text, source, selection.origin_of(folder), variables, files)
+
+
+class Shipment:
+    """One run of the command. In its ``with`` block, call ``prepare`` and then ``run``."""
+
+    def __init__(
+        self,
+        machines: Sequence[Receiver],
+        project: Project,
+        reporter: Reporter,
+        options: DeployOptions,
+        *,
+        is_rollback: bool,
+    ) -> None:
+        """Lock the machines, and check that the project is the application's."""
+        self._project = project
+        self._reporter = reporter
+        self._options = options
+        self._is_rollback = is_rollback
+
+        names = [machine.open_application(project.source) for machine in machines]
+        self._machines = locked(names, machines, options.holder)
+        self._lead = machines[0]
+
+        history = self._lead.history()
+        if history is None:
+            raise lead_without_node(names[0])
+        if history.state.cluster_version < V2:
+            raise Rejected(
+                "--from needs cluster version 2. Upgrade all nodes, and run 'waypost cluster "
+                "upgrade'."
+            )
+        self._history = history
+        self._record = _record_in(history, project.source)
+        if not options.is_same_application:
+            safeguards.check_origin(self._record, project.origin)
+
+        self._variables_hash = self._record.variables
+        """The hash of the ``--env-file`` that is in force once this deploy has succeeded."""
+        self._folder = ""
+        self._discarded = list[Receiver]()
+        """The machines that delete the release at the end, because no deploy will use it."""
+
+    def prepare(self) -> Deploy:
+        """Put the release on the machines, and return its deploy, which has passed all checks.
+
+        Raises:
+            BuildFailed: The build has failed. The machines are unchanged.
+        """
+        if self._options.is_removal:
+            self._ship_for_removal()
+        elif self._project.files:
+            self._use_variables(self._project.text)
+            self._ship(self._project.files)
+        else:
+            self._reuse_release()
+
+        shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback)
+        options = self._options._replace(shipping=shipping)
+        deploy = Deploy(list(self._machines.values()), self._folder, self._reporter, options)
+
+        # The deploy also consults the other machines' copies of the record.
+        if (deploy.record.variables, deploy.record.current) != (
+            self._record.variables,
+            self._record.current,
+        ):
+            raise Rejected(
+                "The registry and the first machine have missed a deploy. Begin --ssh with a "
+                "machine that had a node in the latest deploy."
+            )
+        return deploy
+
+    def run(self, deploy: Deploy) -> bool:
+        """Run the deploy, delete what is no longer needed, and return True after a success."""
+        if self._project.variables is not None:
+            for machine in self._machines.values():
+                machine.store_variables(self._variables_hash)
+
+        has_succeeded = deploy.run()
+        try:
+            self._clean_up(deploy.record, has_succeeded=has_succeeded)
+        except WaypostError as error:
+            if has_succeeded:
+                self._reporter.warning(f"Some old files are not deleted yet. {error.message}")
+                return not self._options.is_removal
+        return has_succeeded
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if isinstance(error, KeyboardInterrupt):
+            return  # A thread may still use a connection. The next copy deletes the release.
+
+        for machine in self._discarded:
+            with suppress(WaypostError):  # The next copy deletes it too.
+                machine.stop_build()
+                machine.releases.discard(PurePosixPath(self._folder).name)
+
+    # Before the deploy
+
+    def _use_variables(self, text: str) -> None:
+        """Let each machine choose its variables for the release that has a services.toml."""
+        variables = self._project.variables
+        configuration = configuration_in(Path(DEFAULT_FILE), text)
+        if variables is not None:
+            self._variables_hash = hash_of(variables, self._history.key)
+
+        for name, machine in self._machines.items():
+            is_lead = machine is self._lead
+            share = None
+            if variables is not None:
+                share = share_of(variables, configuration, name, is_lead=is_lead)
+            machine.use_variables(text, share, self._record.variables, is_lead)
+
+    def _reuse_release(self) -> None:
+        """Choose the release of a rollback or a restart, and check that all machines have it."""
+        if self._is_rollback:
+            self._folder = rollback_target(self._record, self._history.unfinished)
+        else:
+            self._folder = safeguards.restarted_release(self._record)
+
+        name = PurePosixPath(self._folder).name
+        title = self._folder
+        if units.is_shipped(self._folder):
+            commit = self._lead.releases.commit_of(name)
+            title = f"the release {name}" + (f" (commit {commit})" if commit else "")
+            if lacking := self._machines_without(name):
+                raise Rejected(
+                    f"{listed(lacking)}: This deploy needs {title}, which is not there. Check out "
+                    "its files, and deploy them without --rollback and --restart."
+                )
+
+        self._use_variables(self._lead.file_of(self._folder))
+        if not self._is_rollback:
+            return
+
+        if self._folder == self._record.current:
+            title += ", because the latest command did not succeed"
+        self._reporter.note(f"This returns to {title}.")
+        self._mark_unfinished(return_to=self._folder)
+
+    def _ship_for_removal(self) -> None:
+        """Ship only services.toml, so that a removal needs no release on the machines."""
+        with tempfile.TemporaryDirectory() as folder:
+            Path(folder, DEFAULT_FILE).write_text(self._project.text, "utf-8")
+            files = selection.select(Path(folder), (), None, self._reporter.progress)
+            name = self._name_release(f"removal {files.digest}")
+
+            for machine in self._machines.values():
+                machine.forgo_variables()
+            self._copy(self._machines, name, files, will_build=False)
+
+    def _ship(self, files: Selection) -> None:
+        name = self._name_release(f"{files.digest} {self._lead.build_hash(self._history.key)}")
+        if self._folder != self._record.current:
+            self._mark_unfinished(return_to=self._record.current)
+
+        lacking = self._machines_without(name)
+        if not lacking:
+            self._reporter.note(f"The machines already have this release, {name}.")
+            return
+
+        will_build = bool(configuration_in(Path(DEFAULT_FILE), self._project.text).release.build)
+        sent = self._copy(lacking, name, files, will_build=will_build)
+        self._reporter.note(
+            f"The release {name} is on {listed(lacking)}, after sending {sent:,} bytes."
+        )
+
+        if will_build:
+            for machine in lacking.values():
+                machine.check_unbuilt(self._folder)
+        if self._options.is_dry:
+            if will_build:
+                self._reporter.note("A dry run does not build, so it cannot check the result.")
+            return
+
+        if will_build:
+            self._build(lacking)
+        _on_each(lacking, lambda _, machine: machine.releases.complete(name))
+        self._discarded = []
+
+    def _name_release(self, identity: str) -> str:
+        """Set the release's folder, and return its name. The files include the build command."""
+        digest = hashlib.sha256(f"{self._project.source} {identity}".encode())
+        name = digest.hexdigest()[:_NAME_DIGITS]
+        self._folder = self._lead.releases.folder_of(name)
+        return name
+
+    def _machines_without(self, release: str) -> dict[str, Receiver]:
+        machines = self._machines.items()
+        return {name: each for name, each in machines if not each.releases.is_complete(release)}
+
+    def _copy(
+        self, machines: dict[str, Receiver], release: str, files: Selection, *, will_build: bool
+    ) -> int:
+        """Copy the files to some machines at once, and return the bytes that were sent."""
+
+        def copy(name: str, machine: Receiver) -> int:
+            machine.prepare_copy()
+            progress = partial(self._progress_of, name)
+            return copying.copy(
+                machine.releases, release, files, will_build=will_build, progress=progress
+            )
+
+        self._discarded = list(machines.values())
+        return sum(_on_each(machines, copy))
+
+    def _build(self, machines: dict[str, Receiver]) -> None:
+        self._reporter.note(f"Building on {listed(machines)}.")
+        for machine in machines.values():
+            machine.start_build(self._folder)
+
+        running = dict(machines)
+        while running:
+            states = _on_each(running, lambda _, machine: machine.poll_build())
+            for name, state in zip(list(running), states, strict=True):
+                for line in state.lines:
+                    self._progress_of(name, line)
+                if state.state == "failed":
+                    raise BuildFailed(f"{name}: {state.why} No program has changed.")
+                if state.state == "done":
+                    del running[name]
+
+    def _progress_of(self, machine: str, text: str) -> None:
+        self._reporter.progress(f"{machine}: {text}")
+
+    def _mark_unfinished(self, return_to: str) -> None:
+        if not self._options.is_dry:
+            unfinished = Unfinished(self._folder, return_to, self._record.completed)
+            for machine in self._machines.values():
+                machine.mark_unfinished(unfinished)
+
+    # After the deploy
+
+    def _clean_up(self, record: ApplicationRecord, *, has_succeeded: bool) -> None:
+        machines = self._machines
+        if has_succeeded and self._options.is_removal:
+            self._discarded = []
+            _on_each(machines, lambda _, machine: machine.remove_shipped())
+        elif has_succeeded:
+            kept = kept_releases(record)
+            deleted = _on_each(machines, lambda _, machine: machine.releases.prune(kept))
+            if names := listed(PurePosixPath(path).name for paths in deleted for path in paths):
+                self._reporter.note(f"Deleted old releases: {names}")
+
+        # A program that stays unhealthy must not keep every rollback at the same release.
+        has_repeated_rollback = (
+            self._is_rollback
+            and self._folder == self._record.current
+            and record.completed == record.deploy
+        )
+        # After a failed write, either the old record or the new one may be in force.
+        in_force = (
+            [record.variables] if has_succeeded else [record.variables, self._record.variables]
+        )
+        for machine in machines.values():
+            machine.keep_variables(in_force)
+        if has_succeeded or has_repeated_rollback:
+            for machine in reversed(machines.values()):  # A rollback reads the first one's mark.
+                machine.mark_unfinished(None)
+
+
+def rollback_target(record: ApplicationRecord, unfinished: Unfinished | None) -> str:
+    """Return the folder that ``--rollback`` deploys, or raise ``Rejected``."""
+    if not record.current:
+        raise Rejected(f"No deploy of {record.source} has succeeded. Deploy it without --rollback.")
+
+    # The mark is out of date if other deploys have succeeded without its machine.
+    if unfinished and (
+        unfinished.completed == record.completed or unfinished.target == record.current
+    ):
+        return unfinished.return_to or record.current
+    if record.deploy > record.completed:
+        return record.current
+
+    previous = _previous_release(record)
+    if not previous:
+        raise Rejected(
+            f"No release is known from before the current one of {record.source}. Check out the "
+            "files that you want, and deploy them without --rollback."
+        )
+    return previous
+
+
+def kept_releases(record: ApplicationRecord) -> list[str]:
+    """Return the folders that stay after a success. A machine also keeps those that it uses."""
+    accepted = [release.folder for release in record.releases if release.is_accepted]
+    return [*accepted[-_KEPT_RELEASES:], record.current, _previous_release(record)]
+
+
+def _previous_release(record: ApplicationRecord) -> str:
+    return next((each.previous for each in record.releases if each.folder == record.current), "")
+
+
+def _record_in(history: History, source: str) -> ApplicationRecord:
+    """Return the registry's record, repaired from the first machine's copy as a deploy does."""
+    stored = history.state.record or ApplicationRecord(source=source)
+    if history.copy is None:
+        return stored
+    is_foreign = stored.id and history.copy.id and stored.id != history.copy.id
+    return history.copy if is_foreign else repaired(stored, [history.copy])
+
+
+def _on_each(machines: dict[str, Receiver], work: Callable[[str, Receiver], _T]) -> list[_T]:
+    """Work on some machines at once, and return the results, or raise the first machine's error.
+
+    An executor would make Ctrl-C wait for its threads, which end only with their connections.
+    """
+
+    def run(name: str, outcome: "queue.SimpleQueue[tuple[_T] | Exception]") -> None:
+        try:
+            outcome.put((work(name, machines[name]),))
+        except Exception as error:  # noqa: BLE001  (the caller raises it)
+            outcome.put(error)
+
+    outcomes = {name: queue.SimpleQueue[tuple[_T] | Exception]() for name in machines}
+    for name, outcome in outcomes.items():
+        in_background(run, name, outcome)
+
+    results = list[_T]()
+    for result in [outcome.get() for outcome in outcomes.values()]:
+        if isinstance(result, Exception):
+            raise result
+        results += result
+    return results
