@@ -53,6 +53,8 @@ class Shipped(msgspec.Struct, frozen=True):
 
     variables: dict[str, str]
     """The application's variables on this machine, which take the place of ``.env``."""
+    names: tuple[str, ...] = ()
+    """The names of all its variables."""
     is_built: bool = True
     """If False, a directory or an executable may be missing, because the build creates it."""
 

@@ -55,6 +55,8 @@ class ReleaseFolder(NamedTuple):
     """The programs that the file places on this machine."""
     env_variables: Environment
     """All variables in ``.env`` or in the file of the environment, or else the shipped ones."""
+    variable_names: tuple[str, ...] = ()
+    """The names in the same file, including those that this machine has not received."""
     is_shipped: bool = False
     """Whether the deploy has ``--from``, so that no variable comes from the folder."""
 
@@ -73,10 +75,10 @@ class ReleaseFolder(NamedTuple):
 
     @property
     def unused_variables(self) -> tuple[str, ...]:
-        used = set[str]()
+        used = self.configuration.release.variable_names
         for program in self.configuration.programs.values():
             used |= program.variable_names
-        return tuple(name for name in self.env_variables if name not in used)
+        return tuple(name for name in self.variable_names if name not in used)
 
 
 def read_release(
@@ -138,6 +140,7 @@ def read_release(
         declared_names=declared_names,
         programs=programs,
         env_variables=env_variables,
+        variable_names=shipped.names if shipped else tuple(env_variables),
         is_shipped=shipped is not None,
     )
 

@@ -139,7 +139,7 @@ class Receiver(Machine):
             expanded(self._configuration.release.build, known, SHIPPED_ENV_FILE)
         except Invalid as error:
             raise Invalid(f"{DEFAULT_FILE}: build: {error.message}") from None
-        self._shipped = Shipped(values)
+        self._shipped = Shipped(values, tuple(sorted(self._share.names)))
 
     def forgo_variables(self) -> None:
         """Choose no variables, for a removal."""
@@ -167,13 +167,13 @@ class Receiver(Machine):
 
     def check_unbuilt(self, folder: str) -> None:
         """Check a release before its build, which may be long. ``open_release`` then allows it."""
-        self._shipped = Shipped(self._share.values, is_built=False)
+        self._set_built(is_built=False)
         read_release(folder, self._name, environment_of(self._source), shipped=self._shipped)
 
     def start_build(self, folder: str) -> None:
         keys = self._configuration.release
         variables = self._build_variables()
-        self._shipped = Shipped(self._share.values)
+        self._set_built(is_built=True)
         self._build = Build(
             self._root, self._source, folder, keys.build, variables, keys.build_timeout_s
         )
@@ -204,6 +204,10 @@ class Receiver(Machine):
     @property
     def _unfinished_file(self) -> Path:
         return self._state.directory / "unfinished.json"
+
+    def _set_built(self, *, is_built: bool) -> None:
+        assert self._shipped is not None
+        self._shipped = msgspec.structs.replace(self._shipped, is_built=is_built)
 
     def _create_state_directory(self) -> None:
         for directory in self._state.directory.parent, self._state.directory:
