@@ -47,6 +47,7 @@ from waypost._protocol.native.applications import (
     Departure,
     short_name,
 )
+from waypost._protocol.native.diagnostics import RecentCalls
 from waypost._server.transport.operator_socket import find_operator_connection_string
 from waypost.errors import Denied, Rejected, Unauthenticated
 
@@ -331,6 +332,10 @@ class Machine:
     def verdict(self, name: str, version: str, ids: list[str]) -> Verdict:
         """Return the registry's view of some instances of a service's version."""
         return asyncio.run(self._registry.verdict(name, version, ids))
+
+    def calls(self, name: str) -> RecentCalls | None:
+        """Return the latest calls to a service's versions, or None if they cannot be read."""
+        return asyncio.run(self._registry.calls(name))
 
     def abort(self, name: str, version: str) -> None:
         """End a version's rollout, and reject the version."""

@@ -9,11 +9,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+import msgspec
+
 import waypost
 from waypost._client.registry import core_of
 from waypost._deploy.messages import Verdict
 from waypost._deploy.on_machine.rollouts import instances_of, rollout_of
 from waypost._net.ip import is_loopback
+from waypost._protocol.native.diagnostics import RecentCalls
+from waypost._protocol.native.wire import Inspect
 from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollouts import RolloutStatus
@@ -49,6 +53,12 @@ async def verdict_on(
     if rollout is None or rollout.state != "completed":
         return Verdict("accepted")
     return Verdict("accepted", why=rollout.why, phase=rollout.label)
+
+
+async def recent_calls(registry: "waypost.Registry", service: str) -> RecentCalls:
+    """Return the calls to each of a service's versions that have just been reported."""
+    body = await core_of(registry).inspect(Inspect("calls", service))
+    return msgspec.json.decode(body, type=RecentCalls)
 
 
 async def loopback_host(registry: "waypost.Registry", service: str, ids: Sequence[str]) -> str:

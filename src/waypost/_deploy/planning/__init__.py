@@ -6,6 +6,6 @@
 ``schedule`` decides when a step begins.
 
 ``release`` performs a step, ``reporting`` shows it, and ``record_writer`` records it. ``trials``
-watches the new versions, ``health_checks`` the accepted ones, and ``withdrawal`` ends a deploy that
-has failed.
+watches the new versions, ``call_checks`` the calls of those without a canary, and ``health_checks``
+the accepted ones. ``withdrawal`` ends a deploy that has failed.
 """

@@ -33,6 +33,8 @@ class DeployContext(NamedTuple):
     """The value of ``--timeout``."""
     ssh_targets: Sequence[str]
     """The value of ``--ssh``, for the commands that a message suggests."""
+    skips_canaries: bool
+    """Whether the user has given ``--now``."""
 
     def logs_command(self, name: str) -> str:
         """Return the command that shows a program's log where this deploy was started."""

@@ -124,6 +124,7 @@ class Deploy:
             clock=clock,
             timeout_s=options.timeout_s,
             ssh_targets=options.ssh_targets,
+            skips_canaries=options.skips_canaries,
         )
 
     @property
@@ -242,9 +243,10 @@ class Deploy:
             self._writer.complete(self._shipping)
             self._end_absent_machines()
             are_healthy = self._schedule.wait_for(self._releaser.health.check_doubtful())
+            do_calls_work = self._schedule.wait_for(self._releaser.calls.check_accepted())
             have_stayed_up = self._releaser.health.check_started()
             is_applied = self._apply_file()
-            return is_applied and are_healthy and have_stayed_up
+            return is_applied and are_healthy and do_calls_work and have_stayed_up
         except WaypostError as error:
             self._reporter.warning(
                 f"The release runs, but its file is not applied. {error.message}"

@@ -25,6 +25,7 @@ from contextlib import suppress
 from typing import Final
 
 from waypost._deploy.messages import STEADY_S, Verdict
+from waypost._deploy.planning.call_checks import CallChecks
 from waypost._deploy.planning.context import DeployContext
 from waypost._deploy.planning.health_checks import HealthChecks
 from waypost._deploy.planning.plan import listed
@@ -52,6 +53,7 @@ class Releaser:
         removed: The programs whose removal from those machines has begun.
         restarts: The sentences that say why the deploy has started a program's old version.
         health: The checks of the versions that are already accepted.
+        calls: The checks of the calls to the versions that no canary has measured.
     """
 
     def __init__(self, context: DeployContext) -> None:
@@ -70,6 +72,7 @@ class Releaser:
 
         self._trials = TrialWatcher(context)
         self.health = HealthChecks(context, self.done, self.restarts)
+        self.calls = CallChecks(context)
 
     def perform(self, step: Step) -> Waiting[None]:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
@@ -152,6 +155,7 @@ class Releaser:
 
     def _release_service(self, step: Step) -> Waiting[None]:
         """Start the new version beside the old one, and let the registry judge it."""
+        earlier_calls = self.calls.before_stop(step)
         if step.has_data:
             yield from self._stop_on_old_machines(step)
 
@@ -160,16 +164,20 @@ class Releaser:
             yield from self._trials.await_old_version(step)
 
         verdicts = list[Verdict]()
-        begun_versions = set[str]()
+        started_s = dict[str, float]()
         for batch in step.batches:
             version = step.versions[batch[0]]
-            if version not in begun_versions:
-                begun_versions.add(version)
+            if version not in started_s:
                 yield from self._trials.forget_attempt(step, version)
+                started_s[version] = self._clock.now()
 
             instance_ids = self._start(step, batch)
             verdict = yield from self._trials.await_verdict(step, version, instance_ids)
             verdicts.append(verdict)
+
+            # An operator who promotes a canary has overruled its calls.
+            if not (step.is_canary and verdict.phase in ("passed", "promoted")):
+                yield from self.calls.judge(step, batch[0], started_s[version], earlier_calls)
         self._trials.require_no_crash(step)
 
         # There is no yield between here and the report. Another step therefore cannot fail while
@@ -195,10 +203,11 @@ class Releaser:
         if passed:
             report_step(self._reporter, step, "accepted", passed[0].why)
         elif step.is_restart:
-            report_step(self._reporter, step, "restarted")
+            report_step(self._reporter, step, "restarted", self.calls.counted(step))
         elif verdicts:
             reasons = f"{step.why_no_canary} {verdicts[0].why}".strip()
             why = reasons or "No old version was running to compare it with."
+            why = f"{why} {self.calls.counted(step)}".strip()
             report_step(self._reporter, step, "running, not judged", why)
 
     def _release_worker(self, step: Step) -> Waiting[None]:
