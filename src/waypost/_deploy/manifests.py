@@ -37,6 +37,7 @@ _IGNORED: Final = re.compile(rb"/(__pycache__|\.git|%b(\.[^/]*)?)/" % re.escape(
 """Python and Git write there by themselves, and a team changes its secrets in place."""
 _LIBRARIES: Final = re.compile(rb"/(\.venv|node_modules)/")
 _DEFAULT_FILE: Final = DEFAULT_FILE.encode()
+_KINDS: Final = stat.S_IFREG, stat.S_IFLNK
 _READ_BYTES: Final = 2**16
 _DIGEST_BYTES: Final = 8
 """Enough to notice an accident. Anyone who can write to the folder can deploy it anyway."""
@@ -99,10 +100,8 @@ class Tree:
         if not (self._is_directory.get(parent) or self._has_directory(parent)):
             return None
 
-        mode = 0
-        if status := self._lstat(path):
-            mode = status.st_mode
-        return status if stat.S_ISREG(mode) or stat.S_ISLNK(mode) else None
+        status = self._lstat(path)
+        return status if status and stat.S_IFMT(status.st_mode) in _KINDS else None
 
     def _has_directory(self, path: bytes) -> bool:
         for directory in directories_to(path):
@@ -394,7 +393,7 @@ def _stamp(status: os.stat_result) -> tuple[int, int, int]:
 
 def _digest_of(path: bytes, status: os.stat_result) -> bytes:
     if stat.S_ISLNK(status.st_mode):
-        return link_digest(os.readlink(path))
+        return link_digest(os.readlink(path))  # noqa: PTH115 (pathlib takes no bytes)
 
     digest = hashlib.sha256()
     for block in read_blocks(path):

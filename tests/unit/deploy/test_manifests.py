@@ -1,18 +1,22 @@
 """Tests for the way in which ``waypost deploy`` notices that a folder's files have changed."""
 
+import hashlib
 import os
+import shutil
 import sys
 import time
+import zlib
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import is_rollback, started
 from tests.unit.deploy.tables import database, job, timer
-from waypost._deploy import manifests
+from waypost._deploy import manifests, systemd_host
 from waypost._deploy.manifests import Comparison, Manifests
 from waypost.errors import Rejected
 
@@ -203,6 +207,80 @@ def test_manifest_of_a_deleted_folder_lasts_for_ten_releases(
     _manifests(folder).prune([folder, *later])
 
     assert (_manifests(folder).compare(folder) is not None) == is_kept
+
+
+def test_unchanged_manifest_is_not_written_again(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _set_age(monkeypatch, folder / "app/main.py", 60)
+    _manifests(folder).store(folder, 0)
+    write_file = Mock()
+    monkeypatch.setattr(systemd_host, "write_file", write_file)
+
+    _manifests(folder).store(folder, 0)
+
+    write_file.assert_not_called()
+
+
+def test_manifest_of_an_earlier_build_opens(folder: Path) -> None:
+    (folder / "link").symlink_to("./app/")
+    files = {
+        b"app/main.py": [hashlib.sha256(b"old").digest()[:8], [3, 1, 1]],
+        b"link": [hashlib.sha256(b"link to app").digest()[:8], None],
+    }
+    file = folder.parent / "manifests" / hashlib.sha256(bytes(folder)).hexdigest()
+    file.parent.mkdir()
+    file.write_bytes(zlib.compress(msgspec.msgpack.encode({"revision": 2, "files": files})))
+
+    assert _manifests(folder).compare(folder) == Comparison(2)
+
+
+def test_file_behind_a_new_link_counts_as_deleted(folder: Path, reads: Mock) -> None:
+    _manifests(folder).store(folder, 0)
+    (folder / "app").rename(folder.parent / "outside")
+    (folder / "app").symlink_to("../outside")
+    reads.reset_mock()
+
+    assert _manifests(folder).compare(folder) == Comparison(0, "app/main.py", has_added_files=True)
+    reads.assert_not_called()
+
+
+@pytest.mark.parametrize("has_manifest", [False, True])
+@pytest.mark.parametrize(
+    ("directory", "path", "counts"),
+    [
+        ("app", "app/main.py", True),
+        ("./app/", "app/migrations/2.py", True),
+        (".", "other.py", True),
+        ("", "other.py", True),
+        ("app/migrations", "app/migrations/2.py", True),
+        ("app/migrations", "app/main.py", False),
+        ("app", "application/main.py", False),
+        ("app", "app/.venv/lib.py", False),
+        (".", "node_modules/lib.js", False),
+        ("app", "app/__pycache__/main.pyc", False),
+    ],
+)
+def test_change_below_a_directory_is_named(
+    folder: Path, directory: str, path: str, counts: bool, has_manifest: bool
+) -> None:
+    new = shutil.copytree(folder, folder.with_name("r2"))
+    _write(new / path, "new")
+    _manifests(folder).store(folder, 0)
+    if has_manifest:
+        _manifests(folder).store(new, 0)
+
+    assert _manifests(folder).changed_below(folder, new, directory) == (path if counts else "")
+
+
+def test_deleted_file_is_a_change_below_its_directory(folder: Path) -> None:
+    new = shutil.copytree(folder, folder.with_name("r2"))
+    (new / "app/main.py").unlink()
+    assert _manifests(folder).changed_below(folder, new, "app") == ""  # Nothing is known yet.
+
+    _manifests(folder).store(folder, 0)
+
+    assert _manifests(folder).changed_below(folder, new, "app") == "app/main.py"
 
 
 def _install_with_code(fleet: Fleet, text: str) -> Path:

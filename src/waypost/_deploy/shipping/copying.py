@@ -148,7 +148,9 @@ def _contents_of(folder: bytes, file: File) -> Iterator[bytes]:
     path = folder + b"/" + file.path
     size = 0
     try:
-        for block in [os.readlink(path)] if file.kind == "link" else read_blocks(path):
+        # pathlib would change a target such as "./a/".
+        blocks = [os.readlink(path)] if file.kind == "link" else read_blocks(path)  # noqa: PTH115
+        for block in blocks:
             size += len(block)
             if size > file.size:
                 break

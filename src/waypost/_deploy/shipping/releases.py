@@ -9,6 +9,9 @@ The requests of a copy are ``begin``, ``offer``, ``write`` and ``finish``, in th
 no path and no contents.
 """
 
+# pathlib takes no bytes, and is too slow to use for each of 100,000 files.
+# ruff: noqa: PTH101, PTH102, PTH108, PTH113, PTH211
+
 import errno
 import hashlib
 import os
@@ -332,6 +335,8 @@ class _Copy:
             self._list(path, manifests.link_digest(target))
 
         self.configuration = _configuration_in(self.folder)
+        if not self.configuration:
+            raise Invalid(f"The release has no {DEFAULT_FILE}. Add that file to the project.")
         self.is_finished = True
 
     def _admit(self, file: File) -> None:
