@@ -351,6 +351,13 @@ def with_keys(message: str, keys: Collection[str]) -> str:
     return _FLAG_OR_QUOTE.sub(key_of, message)
 
 
+def for_program_in_file(message: str) -> str:
+    """Reword a message of ``waypost run`` for a program whose settings are in a table."""
+    # Some messages offer a choice between a flag and an argument of the Python API.
+    message = re.sub(r"(?<=\w),? or [a-z_]+=(?: and [a-z_]+=)?(?:,|(?=\.))", "", message)
+    return with_keys(message, [key for key in OPTIONS if OPTIONS[key].is_key or key == "mtls"])
+
+
 def flag_of(key: str) -> str:
     """Return the name that an option has on the command line."""
     return key if key == NAME else "--" + key.replace("_", "-")

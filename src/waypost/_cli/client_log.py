@@ -2,13 +2,20 @@
 
 import logging
 import os
+from collections.abc import Callable
 
 from waypost._cli.serve.log import OneLine, Unhindered
 from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
 
 
-def log_warnings() -> None:
-    """Send the client library's warnings to stderr."""
+def log_warnings(reworded: Callable[[str], str] = str) -> None:
+    """Send the client library's warnings to stderr, each as ``reworded`` returns it."""
+
+    def reword(record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.WARNING:
+            record.msg, record.args = reworded(record.getMessage()), None
+        return True
+
     has_access_log = bool(os.environ.get(ACCESS_LOG_VARIABLE))
     if has_access_log:
         from waypost._calls import access_log
@@ -18,6 +25,7 @@ def log_warnings() -> None:
     # The access log can fill a pipe, which must not block the proxy's thread at its next warning.
     handler = Unhindered() if has_access_log else logging.StreamHandler()
     handler.setFormatter(OneLine("waypost: %(message)s"))
+    handler.addFilter(reword)
     logging.getLogger("waypost").addHandler(handler)
 
 

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
-from waypost._application.options import OPTIONS, with_keys
+from waypost._application.options import for_program_in_file
 from waypost._application.private_ports import is_private
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
@@ -179,7 +179,7 @@ class ProtectedServer(ProgramServer):
                 await self._follow_program(core, proxy)
                 await wait_for_event(self._wake, _LOOK_S)
         except Invalid as error:
-            message = with_keys(error.message, OPTIONS) if self._is_in_file else error.message
+            message = for_program_in_file(error.message) if self._is_in_file else error.message
             self.on_error(Invalid(message, field=error.field))
         except WaypostError as error:
             self.on_error(error)

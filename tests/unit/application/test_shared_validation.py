@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from waypost._application.files import read_configuration, read_program
-from waypost._application.options import with_keys
+from waypost._application.options import for_program_in_file, with_keys
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.access.identity_validation import validate_identity
 from waypost._protocol.access.trust_rule_validation import validate_trust_rule
@@ -140,3 +140,17 @@ def test_rewording_keeps_values_and_commands() -> None:
     assert with_keys(message, ["port", "mtls_port"]) == (
         "The program's mtls_port is '--port'. Run 'a --port 1' with --prune, or set port."
     )
+
+
+@pytest.mark.parametrize(
+    ("message", "reworded"),
+    [
+        ("To wait longer, set --drain or drain=.", "To wait longer, set drain."),
+        ("Set $HOST and --port, or host= and port=, to it.", "Set $HOST and port to it."),
+        ("Pass its CA with --upstream-ca, or set it.", "Pass its CA with upstream_ca, or set it."),
+        ("Start one with 'waypost run --mtls'.", "Start one with 'waypost run --mtls'."),
+        ("Check --server, or remove --mtls.", "Check --server, or remove mtls."),
+    ],
+)
+def test_message_about_a_program_in_a_file_names_its_keys(message: str, reworded: str) -> None:
+    assert for_program_in_file(message) == reworded

@@ -28,11 +28,12 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import replace
 
-from waypost._application.options import OptionValues, value_of
+from waypost._application.options import OptionValues, for_program_in_file, value_of
 from waypost._cli.options import GroupedCommand, address_option, json_option, namespace_option
 from waypost._cli.run.launch import prepare_launch, variables_from_file, variables_from_options
 from waypost._cli.run.process import Invocation, run_program
 from waypost._cli.run_options import HELP_GROUPS, given_flags, program_options, validated_flags
+from waypost.errors import Invalid
 
 if TYPE_CHECKING:
     from waypost._application.local_programs import LocalProgram
@@ -180,10 +181,21 @@ def _run_from_file(
         program = replace(program, command=command)
 
     options = {**program.options, **connection}
-    with _recording_errors(written, options, confirmation):
+    with _recording_errors(written, options, confirmation), _naming_keys():
         stop_signal = _stop_signal_of(options)
         invocation = Invocation(service, command, options, stop_signal, program, confirmation)
         return run_program(invocation)
+
+
+@contextmanager
+def _naming_keys() -> Generator[None]:
+    """If the block raises an error about a flag, name the key of the program's table instead."""
+    try:
+        yield
+    except Invalid as error:
+        raise Invalid(for_program_in_file(error.message), field=error.field) from None
+    except click.UsageError as error:
+        raise click.UsageError(for_program_in_file(error.message)) from None
 
 
 @contextmanager

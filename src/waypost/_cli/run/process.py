@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from waypost._application.options import value_of
+from waypost._application.options import for_program_in_file, value_of
 from waypost._cli.options import is_given
 from waypost._cli.proxy import access_log_variables, serving
 from waypost._cli.run.launch import (
@@ -310,7 +310,7 @@ def _run_event_loop(invocation: Invocation, launch: Launch, follower: "_Follower
 
     from waypost._cli.client_log import log_warnings
 
-    log_warnings()
+    log_warnings(str if invocation.file_entry is None else for_program_in_file)
     if not launch.upstreams:
         return asyncio.run(follower)
 
