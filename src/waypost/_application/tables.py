@@ -255,8 +255,12 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
         dict[str, str | int], _about("Further variables, whose values may use other variables.")
     ] = {}
     replicas: Annotated[
-        Annotated[int, Meta(ge=1, le=MACHINE_REPLICAS_MAX)] | str,
-        _about("The number of copies on each machine.", pattern=_HAS_VARIABLE),
+        Annotated[int, Meta(ge=0, le=MACHINE_REPLICAS_MAX)] | str,
+        _about(
+            "The number of copies on each machine. 0 pauses a service, a worker or a job with a "
+            "schedule.",
+            pattern=_HAS_VARIABLE,
+        ),
     ] = 1
     upstreams: Annotated[
         dict[str, str | int],
@@ -268,7 +272,14 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
     calls: Annotated[
         _Names, _about("The further services that the program may call, by name from Python.")
     ] = ()
-    after: Annotated[_Names, _about("The jobs that must succeed before the program starts.")] = ()
+    after: Annotated[
+        _Names,
+        _about(
+            "The jobs that must succeed before the program starts. A job without a schedule may "
+            "also name services. It then runs once they are accepted, and again whenever a deploy "
+            "changes their version."
+        ),
+    ] = ()
     machines: Annotated[
         Annotated[str, Meta(extra_json_schema={"pattern": f"^all$|{_HAS_VARIABLE}"})]
         | Annotated[_Names, Meta(min_length=1)]

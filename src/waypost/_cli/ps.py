@@ -105,6 +105,8 @@ def _row_of(placement: PlacementHealth) -> "list[str | Text]":
     count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
     is_crashing = placement.is_crashing and placement.state == "unhealthy"
     state = "crashing" if is_crashing else placement.state
+    if placement.is_paused and state == "done":
+        state = "paused"
     return [
         placement.machine,
         placement.program,

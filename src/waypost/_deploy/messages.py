@@ -48,7 +48,8 @@ _LABEL_CHARS_MAX: Final = 48
 """Fits a full hash of Git, and keeps the names of units and instances below their limits."""
 
 _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
-_Replicas = Annotated[int, msgspec.Meta(ge=1, le=MACHINE_REPLICAS_MAX)]
+_Replicas = Annotated[int, msgspec.Meta(ge=0, le=MACHINE_REPLICAS_MAX)]
+"""With 0, a program is paused."""
 
 
 class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,7 +94,9 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     has_data: bool
     is_scheduled: bool
     prerequisites: tuple[str, ...]
-    """The services that it calls and the jobs in its ``after``, without cycles."""
+    """The services that it calls and the programs in its ``after``, without cycles."""
+    follows: tuple[str, ...] = ()
+    """The services after which a one-time job runs, directly or through other jobs."""
     volumes: tuple[str, ...] = ()
 
     @property
@@ -138,6 +141,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """
     missing_volumes: tuple[str, ...] = ()
     """The program's volumes that have no folder here."""
+    changed_file: str = ""
+    """If it is pinned, a file in its ``directory`` that its accepted version lacks in this form."""
 
 
 class Inheritance(msgspec.Struct, frozen=True, kw_only=True):

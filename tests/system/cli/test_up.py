@@ -184,6 +184,24 @@ def test_program_starts_when_its_job_has_succeeded(up: Up, cli: Cli) -> None:
     assert sorted(events, key=process.err.index) == list(events)
 
 
+def test_job_runs_after_its_service_and_paused_programs_do_not_run(up: Up, cli: Cli) -> None:
+    cli.env["COUNT"] = "0"
+    process = up(f"""
+        [jobs.purge]\ncommand = "python -V"\nafter = ["web"]
+        [jobs.warm]\ncommand = "python -V"\nafter = ["ads"]
+        [services.web.run]\n{SERVE}\ncalls = ["ads"]
+        [services.ads.run]\n{SERVE}\nreplicas = 0
+        [workers.mail]\ncommand = "python -V"\nreplicas = "${{COUNT:-2}}"
+    """)
+
+    assert _replicas(process).keys() == {"purge", "web"}
+    process.wait_for_stderr("purge has finished.")
+    assert process.err.index("| listening") < process.err.index("Starting purge.")
+    assert "mail is paused" in process.err
+    assert "warm does not run, because ads is paused." in process.err
+    assert cli.run("status", server=process.wait_for_event("ready")["WAYPOST"]).code == 0
+
+
 def test_volumes_and_temporary_paths_are_ordinary_folders(up: Up, cli: Cli) -> None:
     paths = 'volumes = ["public/uploads"]\ntemporary = ["log"]'
 

@@ -65,8 +65,15 @@ FOUND_BY_THE_COMMAND = {
     'jobs.a.command = "a && b"': "jobs.a.command: No shell runs the command.",
     'jobs.a = {command = "a", calls = ["$B"]}': "jobs.a.calls: The key must be the same on every",
     'jobs.a = {command = "a", after = ["$B"]}': "jobs.a.after: The key must be the same on every",
-    'jobs.a = {command = "a", after = ["b"]}': "jobs.a.after: There is no job 'b'.",
+    'jobs.a = {command = "a", after = ["b"]}': "jobs.a.after: There is no job or service 'b'.",
     'jobs.a = {command = "a", after = ["a"]}': "jobs.a.after: The jobs wait for each other",
+    'services.a.run = {command = "a", after = ["a"]}': "services.a.run.after: Only a job without",
+    'services.a.run = {command = "a", data = true}\njobs.b = {command = "b", after = ["a"]}': (
+        "jobs.b.after: a has data, and each of its versions would repeat the job."
+    ),
+    'services.a.run = {command = "a", after = ["b"]}\njobs.b = {command = "b", after = ["a"]}': (
+        "services.a.run.after: b runs after the service a, so only a job"
+    ),
     'workers.a = {command = "a", after = ["a"]}': "workers.a.after: a is a worker, which never",
     'jobs.a = {command = "a", upstreams.B = "http://$B.waypost"}': "jobs.a.upstreams.B: The grants",
     'jobs.a = {command = "a", upstreams.B = "$B"}': "jobs.a.upstreams.B: The value has no",

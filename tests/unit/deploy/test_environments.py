@@ -147,6 +147,15 @@ def test_variables_choose_the_machines_and_the_size(fleet: Fleet) -> None:
     assert fleet.running == {"m1": ["api r1"] * 2, "m2": ["api r1"] * 2}
 
 
+def test_unknown_machine_of_staging_is_refused_with_a_default_for_production(fleet: Fleet) -> None:
+    release(fleet, database("m2"))
+    with pytest.raises(Invalid, match=r'machines = "\${HOSTS:-m2}", and set .* in \.env\.staging'):
+        fleet.deploy("r1", "m1", namespace="staging")
+
+    release(fleet, service("api", "", machines="${HOSTS:-m2}"), "HOSTS=m1")
+    assert fleet.deploy("r1", "m1", namespace="staging")
+
+
 def test_machines_must_agree_on_a_placement(fleet: Fleet) -> None:
     folder = release(fleet, PLACED)
     fleet.m2.on_survey = lambda: (folder / ".env").write_text("HOSTS=m2")

@@ -162,7 +162,7 @@ def up(
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
         with LocalRegistry(workspace.folder) as registry:
             application = _Application(file.absolute(), selection, replicas, workspace, registry)
-            expected = [*selection.started, *selection.left_out]
+            expected = [*programs, *selection.left_out]
             if command:
                 expected.append(DEVELOPER)
             asyncio.run(registry.configure(configuration, expected))

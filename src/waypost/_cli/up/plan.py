@@ -6,7 +6,7 @@ from waypost._application import program_checks
 from waypost._application.files import Configuration
 from waypost._application.local_programs import LocalProgram
 from waypost._application.local_upstreams import outside_addresses
-from waypost._application.order import callees_of
+from waypost._application.order import callees_of, followed_services
 from waypost._application.programs import FileProgram
 from waypost._cli.up.selection import Selection
 from waypost._os.terminal import warn
@@ -23,11 +23,20 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
 
     programs = dict[str, LocalProgram]()
     for name, file_program in selection.started.items():
-        program = program_checks.checked_program(file_program, os.environ, owners_by_port)
-        programs[name] = program
-        for key, port in program_checks.fixed_ports(program, is_local=True):
-            program_checks.require_free(program, key, port)
-    return programs
+        programs[name] = program_checks.checked_program(file_program, os.environ, owners_by_port)
+
+    paused = {name for name, program in programs.items() if not program.replicas}
+    started = dict[str, LocalProgram]()
+    for name, program in programs.items():
+        if name in paused:
+            warn(f"{program.name} is paused, because it has replicas = 0.")
+        elif services := followed_services(configuration.programs, name) & paused:
+            warn(f"{program.name} does not run, because {min(services)} is paused.")
+        else:
+            started[name] = program
+            for key, port in program_checks.fixed_ports(program, is_local=True):
+                program_checks.require_free(program, key, port)
+    return started
 
 
 def _check_dependencies(program: FileProgram, configuration: Configuration) -> None:

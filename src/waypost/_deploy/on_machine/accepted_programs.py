@@ -150,9 +150,19 @@ class AcceptedPrograms:
                 self._state.store_owner(spec.mark)
                 self._settings.write_permanent_unit(unit, spec)
 
+        self.save_unit_if_paused(name, accepted)
+
         machine = accepted.machine if accepted.kind == "service" else ""
         rewritten = replace(accepted, build=exact_version(), machine=machine or self._machine)
         self.write_target(name, rewritten)
+
+    def save_unit_if_paused(self, name: str, accepted: AcceptedVersion) -> None:
+        """Save the settings of a version without replicas, which ``waypost exec`` needs."""
+        if not accepted.replicas:
+            [unit] = units.replica_names(self._files.account(name), accepted.version, 1)
+            spec = self._settings.unit_spec(name, accepted, unit, 1)
+            self._state.store_owner(spec.mark)
+            self._settings.save_unit(spec)
 
     def create_data_folder(self, name: str) -> None:
         """Create a program's data folder, which a later deploy expects even if it has never run."""

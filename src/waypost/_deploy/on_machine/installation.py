@@ -13,6 +13,7 @@ To *confirm* a version means to store this deploy's number for it. A running pro
 by itself if the registry shows that a deploy with a higher number has replaced or moved it.
 """
 
+import os
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
@@ -112,7 +113,19 @@ class Installation:
             spec,
             has_user=conflicts.has_user(self._source, name),
             missing_volumes=self._volumes.missing(name),
+            changed_file=self._changed_file(name) if spec.is_pinned else "",
         )
+
+    def _changed_file(self, name: str) -> str:
+        """Return a file in a program's directory that has changed since its acceptance, or ""."""
+        accepted = self.files.accepted().get(name)
+        folder = self._release.path
+        directory = os.path.relpath(self._release.programs[name].directory, folder)
+
+        # Every release changes something in its top folder, which says nothing about a database.
+        if accepted is None or Path(accepted.folder) == folder or directory == os.curdir:
+            return ""
+        return self.state.manifests.changed_below(Path(accepted.folder), folder, directory)
 
     # The beginning of a deploy
 
@@ -238,6 +251,7 @@ class Installation:
     def accept(self, name: str) -> AcceptedVersion:
         """Make a trial permanent, and begin to stop the program's other units."""
         version = self.trials.write_permanent_units(name)
+        self.accepted.save_unit_if_paused(name, version)
 
         # The user has just copied the folder here. The next boot needs it, so write it to disk.
         host.run("sync", "--file-system", version.folder)

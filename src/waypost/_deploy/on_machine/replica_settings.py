@@ -59,17 +59,20 @@ class ReplicaSettings:
         """Write the unit of an accepted replica, and its timer if it has a schedule."""
         mark = spec.mark
         file = self._files.directory / unit
-        text = units.service_text(spec, is_trial=False)
 
         if spec.kind == "job" and not spec.is_scheduled:
-            # A one-time job's unit is removed after its run, but 'waypost exec' needs its settings.
-            host.write_file(self._state.saved_file(mark.program, mark.version, "unit"), text, 0o600)
+            self.save_unit(spec)  # A one-time job's unit is removed after its run.
             return
 
-        host.write_file(file, text)
+        host.write_file(file, units.service_text(spec, is_trial=False))
         if schedule := self._release.programs[mark.program].times:
             timer_mark = Mark(mark.source, mark.program, mark.version, namespace=mark.namespace)
             host.write_file(file.with_suffix(".timer"), units.timer_text(timer_mark, schedule))
+
+    def save_unit(self, spec: UnitSpec) -> None:
+        """Keep the settings of a version that has no installed unit, for ``waypost exec``."""
+        file = self._state.saved_file(spec.mark.program, spec.mark.version, "unit")
+        host.write_file(file, units.service_text(spec, is_trial=False), 0o600)
 
     def unit_spec(
         self,

@@ -125,7 +125,9 @@ def read_release(
         account = units.account_of(configuration.source, name)
         _check_table(written, account)
         earlier = [names[other] for other in prerequisites[full_name]]
-        specs[name] = _spec_of(written, full_name, earlier, env_variables)
+        followed = order.followed_services(configuration.programs, full_name)
+        spec = _spec_of(written, full_name, earlier, env_variables)
+        specs[name] = replace(spec, follows=tuple(sorted(names[other] for other in followed)))
 
         if specs[name].is_placed_on(machine):
             variables = variables_of(folder, account, written)

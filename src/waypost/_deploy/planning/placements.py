@@ -46,7 +46,9 @@ def placed(
         machine_id=survey.machine_id,
         former_names=before.former_names if before else (),
     )
-    other_versions = [version for version in program.history if version != accepted.version]
+    history = program.history
+    if accepted.replicas:  # A version that has only been paused must still pass a canary.
+        history = *(version for version in history if version != accepted.version), accepted.version
 
     keeps_data_here = accepted.has_data and step.has_data
     data = {*program.data, machine} if keeps_data_here else program.data
@@ -64,7 +66,7 @@ def placed(
         retired=_without(program.retired, machine),
         data=tuple(sorted(data)),
         volumes=volumes,
-        history=(*other_versions, accepted.version),
+        history=history,
     )
 
 

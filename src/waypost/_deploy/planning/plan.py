@@ -9,7 +9,7 @@ it is still installed, but a later deploy has replaced or moved the program. A *
 version that the registry compares with the old one. A *one-time job* is a job without a schedule.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from waypost._deploy import restarts
@@ -30,7 +30,12 @@ from waypost._deploy.planning.record import (
 )
 from waypost._deploy.planning.step import Step
 from waypost._deploy.planning.step_order import release_order, rollback_order
-from waypost._protocol.native.applications import ApplicationRecord, RecordedProgram, identity_of
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    RecordedProgram,
+    environment_of,
+    identity_of,
+)
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import namespace_of, qualified
 
@@ -76,9 +81,14 @@ def make_plan(
         names += survey.accepted
     names += record.programs
     steps = {name: planner.step_of(name) for name in dict.fromkeys(names)}
+    steps |= {
+        name: planner.with_runs(step, steps) for name, step in steps.items() if step.runs_once
+    }
 
     problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
     data_checks.require_consent(problems, leaves_data)
+    planner.warnings += _pause_warnings(steps)
+    planner.warnings += _stale_code_warnings(steps.values(), fleet)
     planner.warnings += data_checks.volume_warnings(fleet, record)
 
     order = rollback_order(steps) if attempt.is_rollback else release_order(steps)
@@ -112,12 +122,21 @@ def _check_placement(fleet: Fleet) -> None:
             continue
 
         for machine in spec.machines:
-            if machine not in machines:
-                raise Invalid(
-                    f"{name} is placed on {machine!r}, but the host names in this deploy are "
-                    f"{', '.join(machines)}.{did_you_mean(machine, machines)} Correct the name, or "
-                    "add the machine to --ssh. If the machine is lost, remove it from 'machines'."
+            if machine in machines:
+                continue
+
+            fix = "If the machine is lost, remove it from 'machines'."
+            if environment_of(fleet.lead_survey.source):
+                variable = "${HOSTS:-" + ",".join(spec.machines) + "}"
+                fix = (
+                    f'To run it elsewhere than production does, write machines = "{variable}", '
+                    f"and set that variable in {fleet.env_file}."
                 )
+            raise Invalid(
+                f"{name} is placed on {machine!r}, but the host names in this deploy are "
+                f"{', '.join(machines)}.{did_you_mean(machine, machines)} Correct the name, or "
+                f"add the machine to --ssh. {fix}"
+            )
 
 
 class _Planner:
@@ -163,8 +182,8 @@ class _Planner:
                 f"{name} differs between its machines. Check their {self._fleet.env_file} and "
                 "scripts."
             )
-        if spec.runs_once:
-            return self._with_pending_runs(step)
+        if spec.runs_once:  # ``with_runs`` completes it, once the services have their steps.
+            return step
 
         is_restarted = (
             name in self._restarted or self._is_uprooted(step) or _has_lost_its_name(step)
@@ -174,6 +193,17 @@ class _Planner:
         if is_restarted:
             self._warn_about_restart(step)
         return step
+
+    def with_runs(self, step: Step, steps: Mapping[str, Step]) -> Step:
+        """Choose the machines on which a one-time job must run."""
+        assert step.spec is not None
+        if step.follows and not step.spec.version:
+            step = self._with_following_runs(step, [steps[name] for name in step.follows])
+        else:
+            step = self._with_pending_runs(step)
+
+        paused = [name for name in step.follows if steps[name].is_paused]
+        return step._replace(batches=[], paused_service=paused[0]) if paused else step
 
     def _base_step(self, name: str, spec: ProgramSpec | None) -> Step:
         """Return a step that only removes a program from the machines that it leaves."""
@@ -282,10 +312,14 @@ class _Planner:
 
         batches = list[list[str]]()
         batch_of_version = dict[str, list[str]]()
+        paused = list[str]()
         stops_first = False
         for machine, local in local_specs.items():
             version = step.versions[machine]
             before = step.old.get(machine)
+            if not local.replicas:
+                paused.append(machine)
+                continue
             if before and before.version == version and before.replicas == local.replicas:
                 continue  # Nothing changes on this machine.
 
@@ -299,13 +333,14 @@ class _Planner:
                 batch_of_version[version] = [machine]
                 batches.append(batch_of_version[version])
 
-            if local.stops_first and before is not None:
+            if local.stops_first and before is not None and before.replicas:
                 stops_first = True
 
         why_no_canary = self._why_no_canary(step)
 
         return step._replace(
             batches=batches,
+            paused=tuple(paused),
             is_canary=not why_no_canary,
             why_no_canary=why_no_canary if step.old else "",
             stops_first=stops_first,
@@ -313,7 +348,9 @@ class _Planner:
 
     def _why_no_canary(self, step: Step) -> str:
         """Return the reason why a version starts without a canary, or "" if it has one."""
-        known = versioning.known_versions(step, self.record)
+        # A machine accepts a paused version without running it.
+        tried = {machine: accepted for machine, accepted in step.old.items() if accepted.replicas}
+        known = versioning.known_versions(step._replace(old=tried), self.record)
         judged = {restarts.original_of(version) for version in known}
         wanted = {restarts.original_of(version) for version in step.versions.values()}
         is_new = any(version not in judged for version in wanted)
@@ -364,6 +401,38 @@ class _Planner:
             )
         return step._replace(versions=versions, batches=batches, leaving=leaving, job_key=key)
 
+    def _with_following_runs(self, step: Step, services: Collection[Step]) -> Step:
+        """Run a job wherever its latest success was for another release or other service versions.
+
+        Earlier successes do not count, so that a rollback repeats the job.
+        """
+        followed = sorted(
+            (service.name, _originals(service.versions.values())) for service in services
+        )
+        key = versioning.following_key_of(self._attempt.release.folder, followed)
+        # If a release has failed before its own run, the latest success has the rollback's key.
+        is_due = any(map(self._changes_version, services))
+
+        batches = list[list[str]]()
+        versions = dict[str, str]()
+        for machine, version in step.versions.items():
+            # With a name for each key, a unit that an interrupted deploy has left is not mistaken
+            # for this run.
+            runs = self._fleet.surveys[machine].unrecorded_runs.get(step.name, {})
+            versions[machine] = runs.get(key) or versioning.for_key(version, key)
+            if is_due or machine not in step.old or step.old[machine].job_key != key:
+                batches.append([machine])
+        return step._replace(versions=versions, batches=batches, job_key=key)
+
+    def _changes_version(self, service: Step) -> bool:
+        """Return True if this deploy changes a version, or an unfinished rollback may have."""
+        if _originals(service.versions.values()) != _originals(service.old_versions):
+            return True
+
+        recorded = self.record.programs.get(service.name)
+        has_changed_since_success = recorded is not None and recorded.deploy > self.record.completed
+        return self._attempt.is_rollback and has_changed_since_success
+
     def _adopt_successes(self, step: Step, key: str) -> None:
         """Record the job's successful runs that the machines report and the record may lack."""
         for machine, accepted in step.old.items():
@@ -378,6 +447,43 @@ class _Planner:
         """Return a program's settings on each machine on which the file places it."""
         surveys = self._fleet.surveys.items()
         return {machine: survey.local[name] for machine, survey in surveys if name in survey.local}
+
+
+def _pause_warnings(steps: Mapping[str, Step]) -> Iterator[str]:
+    """Yield a warning for each paused service that a running or starting program needs."""
+    active = [
+        step
+        for step in steps.values()
+        if not step.is_paused and (step.starts_replicas or not step.runs_once)
+    ]
+    for name, step in steps.items():
+        callers = [other.name for other in active if name in other.prerequisites]
+        if step.is_paused and callers:
+            yield f"{name} is paused, so calls to it fail. It is needed by {listed(callers)}."
+
+
+def _stale_code_warnings(steps: Iterable[Step], fleet: Fleet) -> Iterator[str]:
+    """Yield a warning for each program whose ``version`` keeps changed code from running."""
+    for step in steps:
+        for machine, version in step.versions.items():
+            if step.runs_once:
+                stays = machine not in step.changing and not step.paused_service
+            else:
+                old = step.old[machine].version if machine in step.old else ""
+                stays = restarts.original_of(old) == restarts.original_of(version)
+
+            file = fleet.surveys[machine].local[step.name].changed_file
+            if stays and file:
+                yield (
+                    f"{step.name} stays unchanged, although {file} has changed in its directory. "
+                    "To run the new code, raise its version."
+                )
+                break
+
+
+def _originals(versions: Iterable[str]) -> str:
+    """Format versions without their restart numbers."""
+    return listed(map(restarts.original_of, versions))
 
 
 def _has_lost_its_name(step: Step) -> bool:

@@ -86,8 +86,10 @@ def _runs_alone(step: Step) -> bool:
     """Return True if no other step may be in progress together with this one.
 
     The failure of one step undoes all steps in progress. Steps therefore overlap only if they
-    start a service, and can be undone without harm.
+    start a service, and can be undone without harm, or run a job, which no failure interrupts.
     """
+    if step.follows:  # It must not wait for the verdicts on other services.
+        return step.has_data or bool(step.leaving)
     if step.kind != "service" or step.is_removed:
         return True
 
@@ -95,4 +97,4 @@ def _runs_alone(step: Step) -> bool:
     # the old version, or has left a machine, would interrupt the service a second time.
     resumes_stopped_version = bool(step.superseded)
     starts_with_data = step.has_data and (step.starts_replicas or resumes_stopped_version)
-    return starts_with_data or step.stops_first or bool(step.leaving)
+    return starts_with_data or step.stops_first or bool(step.leaving or step.pausing)

@@ -32,10 +32,14 @@ class Step(NamedTuple):
     """The version that each of its machines should have."""
     batches: list[list[str]]
     """The machines that change. Those of one batch start their replicas together."""
+    paused: tuple[str, ...] = ()
+    """The machines in ``versions`` that should have no replicas. They are in no batch."""
+    paused_service: str = ""
+    """A paused service that keeps a job which follows it from running, or ""."""
     inherited: frozenset[str] = frozenset()
     """The versions that any machine has accepted before the application had a record."""
     job_key: str = ""
-    """What a one-time job runs once for: "version 3" if it sets a version, or else the folder."""
+    """What a one-time job runs once for. See ``job_key_of`` and ``following_key_of``."""
     is_canary: bool = False
     why_no_canary: str = ""
     """A sentence about a service that replaces an old version without a canary, or ""."""
@@ -64,8 +68,25 @@ class Step(NamedTuple):
 
     @property
     def unchanged(self) -> list[str]:
-        """The machines that already have the right version."""
-        return [machine for machine in self.versions if machine not in self.changing]
+        """The machines that already run the right version."""
+        others = *self.changing, *self.paused
+        return [machine for machine in self.versions if machine not in others]
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the program should have no replicas on any of its machines."""
+        return bool(self.paused) and len(self.paused) == len(self.versions)
+
+    @property
+    def pausing(self) -> list[str]:
+        """The machines in ``paused`` that still have replicas, or lack the wanted version."""
+        return [
+            machine
+            for machine in self.paused
+            if not self.keeps_version(machine)
+            or self.old[machine].replicas
+            or machine in self.superseded
+        ]
 
     def keeps_version(self, machine: str) -> bool:
         """Return True if a machine already has the wanted version, with any number of replicas."""
@@ -107,6 +128,11 @@ class Step(NamedTuple):
         return () if self.spec is None else self.spec.prerequisites
 
     @property
+    def follows(self) -> tuple[str, ...]:
+        """The services after which a one-time job runs."""
+        return () if self.spec is None else self.spec.follows
+
+    @property
     def old_prerequisites(self) -> list[str]:
         """The prerequisites of the versions in ``old``."""
         names = list[str]()
@@ -117,4 +143,5 @@ class Step(NamedTuple):
     @property
     def old_versions(self) -> set[str]:
         """The versions that run now."""
-        return {self.old[name].version for name in self.old if name not in self.superseded}
+        running = [name for name in self.old if name not in self.superseded]
+        return {self.old[name].version for name in running if self.old[name].replicas}

@@ -11,13 +11,17 @@ may have built its own. Changed code is noticed in one of two ways:
   counts a *relocation*, and the hash includes that count instead of the revision.
 """
 
+import hashlib
 import hmac
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
+from typing import Final
 
 from waypost._deploy import restarts
-from waypost._deploy.messages import LocalSpec
+from waypost._deploy.messages import LocalSpec, label_in
 from waypost._deploy.planning.step import Step
 from waypost._protocol.native.applications import VERSION_DIGITS, ApplicationRecord
+
+_KEY_DIGITS: Final = 16
 
 
 def version_name(
@@ -38,6 +42,16 @@ def version_name(
 def earlier_names(local: LocalSpec, key: str) -> list[str]:
     """Return the names that format 1 may have given to a definition."""
     return [_name(local.label, key, digest) for digest in local.earlier_digests]
+
+
+def following_key_of(folder: str, versions: Sequence[tuple[str, str]]) -> str:
+    """Return what a job that follows services runs once for: a release and their versions."""
+    return f"after {hashlib.sha256(repr((folder, versions)).encode()).hexdigest()[:_KEY_DIGITS]}"
+
+
+def for_key(version: str, job_key: str) -> str:
+    """Return a name of a job's version that differs for each key."""
+    return _name(label_in(version), job_key, version)
 
 
 def _name(label: str, key: str, text: str) -> str:

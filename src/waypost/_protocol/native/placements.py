@@ -67,6 +67,8 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     """The build of Waypost with which that version was deployed, or ""."""
     is_crashing: bool = False
     """Whether the program keeps crashing here. It is then ``unhealthy``, and not ``missing``."""
+    is_paused: bool = False
+    """Whether the program has ``replicas = 0`` here. Without a process, it is then ``done``."""
 
 
 class ApplicationHealth(msgspec.Struct, frozen=True):

@@ -45,9 +45,11 @@ class ProgramHealth(msgspec.Struct, frozen=True):
 
     A job has ``succeeded`` or ``failed`` according to its latest run that has ended, or it ``never
     ran``. It is ``overdue`` while a run is still going although the next one is due.
+
+    A worker or a job that a deploy has paused is ``absent``.
     """
     why: str
-    """Sentences that explain a problem, or "" if there is none."""
+    """Sentences that explain a problem or a pause, or "" if there is none."""
     running: int
     """The number of processes that run now."""
     min_instances: int | None

@@ -22,7 +22,7 @@ from waypost._protocol.native.applications import (
     short_name,
 )
 from waypost._protocol.native.commands import Outcome, PutApplication, Refused
-from waypost._protocol.native.declarations import NAMED_KINDS
+from waypost._protocol.native.declarations import NAMED_KINDS, EntryKind
 from waypost._protocol.versions import V2
 from waypost._server.catalog.holders import without_tokens
 from waypost._server.catalog.identities import access_changed
@@ -203,6 +203,14 @@ def _remove_instances(catalog: Catalog, departures: Sequence[Departure]) -> bool
             if machine_of_instance(record.instance.id, record.instance.version) in departed:
                 remove(catalog, catalog.services.by_name[service], record, WHY_DEPARTED)
     return catalog.services.instance_count < count_before
+
+
+def is_paused(catalog: Catalog, kind: EntryKind, name: ServiceName) -> bool:
+    """Return True if a deploy has given a declared program no replicas on any machine."""
+    source = catalog.declarations.sources.get((kind, name))
+    stored = catalog.applications.get(source.name) if source else None
+    programs = stored.record.programs.values() if stored else ()
+    return any(program.service == name and program.is_paused for program in programs)
 
 
 def replicas_of(catalog: Catalog, program: RecordedProgram) -> Iterator[Replica]:

@@ -19,6 +19,7 @@ import msgspec
 
 from waypost._protocol.access.credentials import ANYONE
 from waypost._protocol.native.diagnostics import MissingCause
+from waypost._server.catalog.applications import is_paused
 from waypost._server.catalog.crashes import CRASH_MS
 from waypost._server.catalog.state import Crash
 from waypost._server.features.traffic.reports import Traffic
@@ -76,6 +77,8 @@ class MissingServices:
         """Return the reason why a service is expected, or None if it is not missing."""
         catalog = self._node.catalog
         if name in catalog.services.by_name or catalog.declarations.program_kind(name):
+            return None
+        if is_paused(catalog, "services", name):
             return None
         if self.crash_of(name):
             return "crashed"

@@ -155,6 +155,7 @@ class Comparison:
         """Compare a program's replicas on one machine with its recorded placement there."""
         placement = program.machines.get(machine, _NOWHERE)
         wanted = 0 if program.kind == "job" else placement.replicas
+        is_paused = machine in program.machines and not placement.replicas
         difference = self._compare(program, replicas, placement.version, wanted)
         groups = _groups_of(program, replicas)
 
@@ -173,6 +174,8 @@ class Comparison:
             state = "unhealthy"
         elif replicas:
             state = _summary_of(groups)
+        elif is_paused:  # Released clients can decode no further state.
+            state = "done"
         else:
             state = _idle_state_of(program, latest_run)
 
@@ -190,6 +193,7 @@ class Comparison:
             folder=placement.folder,
             build=placement.build,
             is_crashing=is_crashing,
+            is_paused=is_paused,
         )
 
     def _compare(

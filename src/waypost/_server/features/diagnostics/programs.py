@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.native.programs import ProgramHealth, ProgramRun, ProgramState
 from waypost._protocol.problems import NodeProblem, Severity
+from waypost._server.catalog.applications import is_paused
 from waypost._server.catalog.runs import split_runs
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.declarations import Run
@@ -135,7 +136,12 @@ class ProgramStates:
 
         running, ended = split_runs(catalog, name)
         minimum = None
-        if kind == "worker":
+        state: ProgramState
+        if not running and is_paused(catalog, "workers" if kind == "worker" else "jobs", name):
+            self._grace.update(name, has_fault=False)
+            minimum = 0 if kind == "worker" else None
+            state, why = "absent", "It is paused, because it has replicas = 0."
+        elif kind == "worker":
             minimum = catalog.declarations.workers[name].min_instances
             state, why = self._judge_worker(name, minimum, running, ended)
         else:

@@ -24,6 +24,7 @@ from typing import Literal, NamedTuple
 from msgspec.structs import replace
 
 from waypost._protocol.native.diagnostics import Cause, ServiceHealth, ServiceState
+from waypost._server.catalog.applications import is_paused
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
@@ -160,7 +161,10 @@ class ServiceStates:
         """Add a service's declared minimum and its unmeasured versions."""
         catalog = self._node.catalog
         declared = catalog.declarations.services.get(name)
-        health = replace(health, min_instances=declared.min_instances if declared else None)
+        minimum = declared.min_instances if declared else None
+        if minimum and is_paused(catalog, "services", name):
+            minimum = 0
+        health = replace(health, min_instances=minimum)
 
         rule = catalog.routing(name)
         if rule is not None and rule.unmeasured:

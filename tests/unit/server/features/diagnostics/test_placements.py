@@ -31,6 +31,7 @@ from waypost._protocol.native.commands import (
     Refused,
     Suspect,
 )
+from waypost._protocol.native.declarations import DeclaredService, DeclaredWorker
 from waypost._protocol.native.placements import PlacementHealth, ReplicaGroup
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.deploys import DEPLOY_SILENCE_MS
@@ -421,3 +422,22 @@ async def test_crash_of_a_deployed_service_points_to_its_log(server: LocalServer
 
     assert "'waypost logs /api'" in problem.message
     assert "deregister" not in problem.message
+
+
+async def test_paused_programs_are_no_problem_despite_their_minimum(server: LocalServer) -> None:
+    declared = {"services": {"api": DeclaredService()}, "workers": {"mail": DeclaredWorker()}}
+    failed = replace(run_of("backup", "m1"), session="", exit_code=1, failure="exited with code 1")
+    await write(server, replace(DECLARATIONS, **declared), failed)
+    names = "api", "mail", "backup"
+
+    async def kinds_with(replicas: int, deploy: int) -> set[str]:
+        programs = (placed(name, "m1", replicas=replicas) for name in names)
+        await store_record(server, shop(*programs, deploy=deploy))
+        await advance(2 * PAST_GRACE_S)
+        return {problem.kind for problem in server.node.problems.current()}
+
+    faults = {"ReplicaMissing", "ServiceDown", "WorkerDown", "JobFailed"}
+    assert await kinds_with(1, deploy=1) >= faults
+    assert not faults & await kinds_with(0, deploy=2)
+    assert [(row.state, row.is_paused) for row in await placements(server)] == [("done", True)] * 3
+    assert await kinds_with(1, deploy=3) >= faults
