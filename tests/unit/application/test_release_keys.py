@@ -22,7 +22,7 @@ def read(folder: Path, text: str) -> Configuration:
     return read_configuration(folder / "services.toml", "", {})
 
 
-def test_the_keys_change_nothing_else(tmp_path: Path) -> None:
+def test_keys_change_nothing_else(tmp_path: Path) -> None:
     plain = read(tmp_path, PROGRAM)
     configuration = read(tmp_path, KEYS + PROGRAM)
 
@@ -34,11 +34,11 @@ def test_the_keys_change_nothing_else(tmp_path: Path) -> None:
     jsonschema.Draft7Validator(json.loads(schema_text())).validate(tomllib.loads(KEYS + PROGRAM))
 
 
-def test_a_file_that_ends_after_the_keys_cannot_prune_every_entry(tmp_path: Path) -> None:
+def test_file_that_ends_after_the_keys_cannot_prune_every_entry(tmp_path: Path) -> None:
     assert read(tmp_path, KEYS).empty_files == [tmp_path / "services.toml"]
 
 
-def test_a_build_names_only_variables_of_the_application() -> None:
+def test_build_names_only_variables_of_the_application() -> None:
     keys = ReleaseKeys("A=$A B=${B:-$C} make $$D $HOME $PATH $USER $PWD $CACHE_DIRECTORY")
     assert keys.variable_names == {"A", "B", "C"}
 
@@ -65,7 +65,7 @@ def test_a_build_names_only_variables_of_the_application() -> None:
         ('[services]\nbuild = "make"', "services.build: .* Move it above the first table."),
     ],
 )
-def test_an_error_names_the_file_and_the_key(tmp_path: Path, text: str, message: str) -> None:
+def test_error_names_the_file_and_the_key(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(Invalid, match=f"services.toml: {message}"):
         read(tmp_path, text)
 
