@@ -12,6 +12,7 @@ VAGUE_MODULE_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "m
 TEST_NAME_LENGTH_MAX = 80
 """A test that needs a longer name checks several behaviors, or belongs in a module of its own."""
 VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
+POSSESSIVE_GROUP = re.compile(r"(?<![\\(])\)[*+?]\+")
 CLIENT_CALLS = {
     "getLogger": (
         r"_os/(?!safe_logging)|_net/|_client/|_calls/|_lifecycle/|integrations/|simple",
@@ -44,6 +45,13 @@ def variable_problems(module: ast.Module, path: str) -> Iterator[str]:
     for node in ast.walk(module):
         if isinstance(node, ast.Attribute) and node.attr in ("environ", "getenv"):
             yield f"Line {node.lineno} uses {node.attr}. Take the variables as an argument."
+
+
+def pattern_problems(module: ast.Module) -> Iterator[str]:
+    """Yield the possessive groups, which Debian 12's Python matches wrongly (CPython gh-106052)."""
+    for node in ast.walk(module):
+        if isinstance(node, ast.Constant) and POSSESSIVE_GROUP.search(str(node.value)):
+            yield f"Line {node.lineno} repeats a group possessively. Remove the last +."
 
 
 def module_problems(module: ast.Module, name: str) -> Iterator[str]:
@@ -118,6 +126,7 @@ def main() -> int:
         where = path.relative_to(ROOT)
         problems += (f"{where}: {problem}" for problem in module_problems(module, path.stem))
         problems += (f"{where}: {problem}" for problem in assignment_problems(module))
+        problems += (f"{where}: {problem}" for problem in pattern_problems(module))
         inner = path.relative_to(PACKAGE).as_posix()
         problems += (f"{where}: {problem}" for problem in client_problems(module, inner))
         problems += (f"{where}: {problem}" for problem in variable_problems(module, inner))

@@ -20,14 +20,16 @@ INSERTED_CHARS_MAX: Final = 1 << 20
 _DEPTH_MAX: Final = 32
 """How deeply defaults may be nested, as in ``${A:-${B:-c}}``."""
 
-_IGNORED: Final = re.compile(r"(?:\s++|#[^\n]*+)*+")
+_IGNORED: Final = re.compile(r"(?:\s++|#[^\n]*+)*")
 _KEY: Final = re.compile(
     r"(?:export[^\S\n]+)?(?:'(?P<quoted>[^'\n]+)'|(?P<plain>(?!')[^=#\s]+))[^\S\n]*(?P<equals>=)?"
 )
 _END: Final = r"[^\S\n]*+(?:#[^\n]*)?(?:\n|\Z)"
 _LINE_END: Final = re.compile(_END)
 _LITERAL: Final = re.compile(rf"[^\S\n]*+(')([^']*+)'{_END}")
-_QUOTED: Final = re.compile(rf"""[^\S\n]*+(['"])((?:\\.|(?!\1)[^\\])*+)\1{_END}""", re.DOTALL)
+_QUOTED: Final = re.compile(
+    rf"""[^\S\n]*+(['"])((?:[^\\'"]++|\\.|(?!\1)['"])*)\1{_END}""", re.DOTALL
+)
 """Matches a quoted value in which a backslash hides the next character from the closing quote."""
 _UNQUOTED: Final = re.compile(r"""(?![^\S\n]*['"])[^\n]*""")
 _COMMENT: Final = re.compile(r"\s#")

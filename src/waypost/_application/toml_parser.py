@@ -17,9 +17,9 @@ that a file of permitted keys takes gigabytes.
 
 # The closing quotes are optional, because a failed match would be retried at every later quote.
 _STRING_OR_COMMENT: Final = re.compile(
-    r'"""(?:[^"\\]|\\.|"(?!""))*+"{0,5}'
-    r"|'''(?:[^']|'(?!''))*+'{0,5}"
-    r'|"(?:[^"\\\n]|\\.)*+"?'
+    r'"""(?:[^"\\]++|\\.|"(?!""))*"{0,5}'
+    r"|'''(?:[^']++|'(?!''))*'{0,5}"
+    r'|"(?:[^"\\\n]++|\\.)*"?'
     r"|'[^'\n]*+'?"
     r"|#[^\n]*+",
     re.DOTALL,
