@@ -215,7 +215,7 @@ class Receiver(Machine):
 
     def _stored_share(self, in_force: str) -> Share:
         if not in_force:
-            return Share(names=self._names_in_own_folders())
+            return Share(names=self._names_in_use())
 
         share = self._shares.read(in_force)
         if share is None:
@@ -224,14 +224,15 @@ class Receiver(Machine):
             )
         return share
 
-    def _names_in_own_folders(self) -> frozenset[str]:
-        """Return the variables with which the programs run from the user's own release folders."""
+    def _names_in_use(self) -> frozenset[str]:
+        """Return the variables that the programs have from a ``.env``, or from a failed deploy."""
         names = set[str]()
-        for accepted in UnitFiles(self._root, self._source).accepted().values():
-            if not is_shipped(accepted.folder):
-                with suppress(Invalid):
-                    file = Path(accepted.folder, env_file_name(environment_of(self._source)))
-                    names.update(read_env_file(file, {}))
+        for name, accepted in UnitFiles(self._root, self._source).accepted().items():
+            file = Path(accepted.folder, env_file_name(environment_of(self._source)))
+            if is_shipped(accepted.folder) or not file.is_file():
+                file = self._state.saved_file(name, accepted.version, "env")
+            with suppress(Invalid):
+                names.update(read_env_file(file, {}))
         return frozenset(names)
 
     def _build_variables(self) -> dict[str, str]:
