@@ -32,7 +32,7 @@ class Caller:
         self._reported = list[tuple[float, str, str, bool]]()
         self._turn = 0
         self.fails: Callable[[str], bool] = lambda _: False
-        self.avoids: Callable[[str, int], bool] = lambda *_: False
+        self.avoids: Callable[[str, int], bool] = lambda _title, _failures: False
         fleet.on_sleep = self._call
         fleet.registry.traffic = self._recent
 
@@ -190,6 +190,15 @@ def test_front_end_is_not_blamed_for_the_back_end_that_the_rollback_repairs(flee
     assert fleet.deploy("r1"), fleet.output
 
     assert fleet.m1.running == ["api r1", "web r1"]
+
+
+def test_failures_from_before_a_repair_do_not_count_once_the_calls_have_ended(fleet: Fleet) -> None:
+    caller = two_releases(fleet, service("api") + service("web", calls=["api"]))
+    caller.fails = lambda _: True
+    caller.run()
+    fleet.after["start api r1 m1"] = lambda: setattr(fleet, "on_sleep", lambda: None)
+
+    assert fleet.deploy("r1"), fleet.output
 
 
 def test_dependency_that_breaks_during_the_rollback_is_not_blamed_on_it(fleet: Fleet) -> None:

@@ -49,7 +49,8 @@ class _Comparison(NamedTuple):
 
     def finding(self, *, is_final: bool) -> _Finding:
         """Judge the calls. While more can be awaited, only clear evidence is a finding."""
-        new, old = self.new, self.old
+        new = self.new
+        old = self.old
         # A caller ejects a failing replica before it has had a full sample.
         is_ejected = is_final and self.is_avoided and new.failed >= FAILURES_MIN and new.share > 0.5
         if new.is_failing or is_ejected:
@@ -189,6 +190,9 @@ class CallChecks:
         earlier = watch.comparison
         is_suspect = earlier.is_avoided or earlier.new.share > 0.5
         while recent := self._context.fleet.lead.calls(watch.step.name):
+            if not recent.is_called:  # Its last calls may be from before a repair.
+                return watch._replace(finding="unknown")
+
             now_s = self._clock.now()
             rows = _of_version(recent.versions, version, now_s - watch.started_s)
             comparison = _Comparison(_latest(rows, _NOW_S), earlier.old)
