@@ -239,8 +239,7 @@ def _ship_and_deploy(
     folder: Path, env_file: Path | None, options: DeployOptions, *, is_rollback: bool
 ) -> int:
     printer = _Printer()
-    has_files = not (is_rollback or options.restarted or options.is_removal)
-    project = read_project(folder, env_file, options.environment, printer, has_files=has_files)
+    project = read_project(folder, env_file, options.environment)
 
     with ExitStack() as stack:
         machines = _connect(stack, options)

@@ -3,7 +3,7 @@
 These modules run in the user's command:
 
 - ``shipment`` runs the step, and then the usual deploy.
-- ``selection`` chooses the project's files, and ``copying`` sends them.
+- ``selection`` chooses the project's files with the help of ``git``, and ``copying`` sends them.
 
 These run as root on each machine:
 

@@ -111,6 +111,10 @@ class Receiver(Machine):
             file.unlink()
             sync_to_disk(file.parent)
 
+    def env_paths(self, in_force: str) -> tuple[str, ...]:
+        """Return the ``paths`` of the ``--env-file`` that has a hash."""
+        return (self._shares.read(in_force) or Share()).paths
+
     def file_of(self, folder: str) -> str:
         """Return the services.toml of a release on this machine."""
         return read_user_file(Path(folder, DEFAULT_FILE))

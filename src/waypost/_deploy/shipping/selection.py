@@ -79,7 +79,11 @@ class Selection(NamedTuple):
 
 
 def select(
-    folder: Path, include: Sequence[str], env_file: Path | None, progress: Callable[[str], None]
+    folder: Path,
+    include: Sequence[str],
+    env_file: Path | None,
+    progress: Callable[[str], None],
+    earlier_env_files: Sequence[Path] = (),
 ) -> Selection:
     """Choose and hash the files of a release.
 
@@ -88,11 +92,13 @@ def select(
         include: The paths of ``ReleaseKeys.include``.
         env_file: The file or pipe with the secrets. It is not opened, and never chosen.
         progress: Gets a line every few seconds while the step lasts.
+        earlier_env_files: The files with the secrets of earlier deploys, also never chosen.
 
     Raises:
         Invalid: The release would be incomplete, a link leads out of it, or Git fails.
     """
-    selector = _Selector(folder, env_file, progress)
+    env_files = [*([env_file] if env_file else []), *filter(Path.is_file, earlier_env_files)]
+    selector = _Selector(folder, env_files, progress)
     try:
         return selector.select([os.fsencode(path) for path in include])
     except OSError as error:
@@ -123,11 +129,11 @@ class _Selector:
     """The state of one selection."""
 
     def __init__(
-        self, folder: Path, env_file: Path | None, progress: Callable[[str], None]
+        self, folder: Path, env_files: Sequence[Path], progress: Callable[[str], None]
     ) -> None:
         self._folder = folder
         self._root = os.fsencode(folder.absolute()) + b"/"
-        self._env_inodes = _inodes_of(env_file)
+        self._env_inodes = {inode for file in env_files for inode in _inodes_of(file)}
         self._progress = progress
         self._next_line_s = time.monotonic() + _PROGRESS_S
         self._bytes_read = 0
@@ -436,11 +442,8 @@ def _is_private(mode: int) -> bool:
     return stat.S_ISREG(mode) and not mode & (stat.S_IRGRP | stat.S_IROTH)
 
 
-def _inodes_of(env_file: Path | None) -> set[tuple[int, int]]:
+def _inodes_of(env_file: Path) -> set[tuple[int, int]]:
     """Return the devices and inodes of a file and, if it is a link, of the link's end."""
-    if env_file is None:
-        return set()
-
     try:
         statuses = env_file.lstat(), env_file.stat()
     except OSError as error:

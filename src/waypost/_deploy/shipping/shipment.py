@@ -13,8 +13,10 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, Self, TypeVar
 
+from msgspec.structs import replace
+
 from waypost._application.environments import in_environment
-from waypost._application.files import DEFAULT_FILE, configuration_in
+from waypost._application.files import DEFAULT_FILE, Configuration, configuration_in
 from waypost._application.variables import Environment
 from waypost._deploy import units
 from waypost._deploy.connection import in_background
@@ -54,29 +56,23 @@ class Project(NamedTuple):
     source: str
     """The application's name, with its environment."""
     origin: str
+    configuration: Configuration
+    env_file: Path | None
     variables: Environment | None
-    files: Selection | None
-    """The files to ship, or None for a rollback, a restart and a removal."""
 
 
-def read_project(
-    folder: Path, env_file: Path | None, environment: str, reporter: Reporter, *, has_files: bool
-) -> Project:
-    """Read and check all that a deploy needs from this computer, or raise ``Invalid``."""
+def read_project(folder: Path, env_file: Path | None, environment: str) -> Project:
+    """Read a project's services.toml and its ``--env-file``, or raise ``Invalid``."""
     file = folder / DEFAULT_FILE
     if not file.is_file():
         raise Invalid(f"{file} does not exist. Name your project's folder with --from.")
 
     configuration = configuration_in(file, text := read_user_file(file))
-    require_application(file, configuration, needs_programs=has_files)
+    require_application(file, configuration, needs_programs=False)
     source = in_environment(configuration, environment).source
     variables = read_variables(env_file) if env_file else None
-
-    files = None
-    if has_files:
-        files = selection.select(folder, configuration.release.include, env_file, reporter.progress)
-        reporter.note("\n".join(files.lines()))
-    return Project(folder, text, source, selection.origin_of(folder), variables, files)
+    origin = selection.origin_of(folder)
+    return Project(folder, text, source, origin, configuration, env_file, variables)
 
 
 class Shipment:
@@ -116,6 +112,7 @@ class Shipment:
 
         self._variables_hash = self._record.variables
         """The hash of the ``--env-file`` that is in force once this deploy has succeeded."""
+        self._env_paths = _env_paths(project, self._lead.env_paths(self._record.variables))
         self._folder = ""
         self._discarded = list[Receiver]()
         """The machines that delete the release at the end, because no deploy will use it."""
@@ -128,11 +125,11 @@ class Shipment:
         """
         if self._options.is_removal:
             self._ship_for_removal()
-        elif self._project.files:
-            self._use_variables(self._project.text)
-            self._ship(self._project.files)
-        else:
+        elif self._is_rollback or self._options.restarted:
             self._reuse_release()
+        else:
+            self._use_variables(self._project.text)
+            self._ship(self._select_files())
 
         shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback)
         options = self._options._replace(shipping=shipping)
@@ -190,6 +187,7 @@ class Shipment:
             share = None
             if variables is not None:
                 share = share_of(variables, configuration, name, is_lead=is_lead)
+                share = replace(share, paths=self._env_paths)
             machine.use_variables(text, share, self._record.variables, is_lead)
 
     def _reuse_release(self) -> None:
@@ -230,6 +228,18 @@ class Shipment:
                 machine.forgo_variables()
             self._copy(self._machines, name, files, will_build=False)
 
+    def _select_files(self) -> Selection:
+        project = self._project
+        files = selection.select(
+            project.folder,
+            project.configuration.release.include,
+            project.env_file,
+            self._reporter.progress,
+            [project.folder / path for path in self._env_paths],
+        )
+        self._reporter.note("\n".join(files.lines()))
+        return files
+
     def _ship(self, files: Selection) -> None:
         name = self._name_release(f"{files.digest} {self._lead.build_hash(self._history.key)}")
         if self._folder != self._record.current:
@@ -240,7 +250,7 @@ class Shipment:
             self._reporter.note(f"The machines already have this release, {name}.")
             return
 
-        will_build = bool(configuration_in(Path(DEFAULT_FILE), self._project.text).release.build)
+        will_build = bool(self._project.configuration.release.build)
         sent = self._copy(lacking, name, files, will_build=will_build)
         self._reporter.note(
             f"The release {name} is on {listed(lacking)}, after sending {sent:,} bytes."
@@ -370,6 +380,15 @@ def kept_releases(record: ApplicationRecord) -> list[str]:
 
 def _previous_release(record: ApplicationRecord) -> str:
     return next((each.previous for each in record.releases if each.folder == record.current), "")
+
+
+def _env_paths(project: Project, earlier: Sequence[str]) -> tuple[str, ...]:
+    """Return the paths of all ``--env-file``s so far that were in the project."""
+    paths = set(earlier)
+    if project.env_file:
+        with suppress(ValueError):  # It is elsewhere.
+            paths.add(project.env_file.resolve().relative_to(project.folder.resolve()).as_posix())
+    return tuple(sorted(paths))
 
 
 def _record_in(history: History, source: str) -> ApplicationRecord:

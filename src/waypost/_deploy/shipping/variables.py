@@ -32,6 +32,8 @@ class Share(msgspec.Struct, frozen=True):
     values: dict[str, str] = {}
     names: frozenset[str] = frozenset()
     """All names in the file. Without them, a variable that was not sent would get its default."""
+    paths: tuple[str, ...] = ()
+    """Where this file and the earlier ones were in the project, so that no release has them."""
 
 
 def read_variables(file: Path) -> Environment:
@@ -59,7 +61,7 @@ def hash_of(variables: Environment, key: str) -> str:
 def share_of(
     variables: Environment, configuration: Configuration, machine: str, *, is_lead: bool
 ) -> Share:
-    """Return the variables that a machine needs for a release."""
+    """Return the variables that a machine needs for a release, without the ``paths``."""
     needed = needed_names(configuration, variables, machine, is_lead=is_lead)
     values = {name: variables[name] for name in variables if name in needed}
     return Share(values, frozenset(variables))
@@ -97,7 +99,7 @@ class StoredShares:
     def store(self, file_hash: str, share: Share) -> None:
         """Add to the share of a file. The release that runs may need other parts of that file."""
         stored = self.read(file_hash) or Share()
-        merged = Share(stored.values | share.values, share.names)
+        merged = msgspec.structs.replace(share, values=stored.values | share.values)
 
         create_directory(self._directory)
         encoded = msgspec.json.encode(merged, order="sorted")
