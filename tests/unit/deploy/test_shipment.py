@@ -1,0 +1,455 @@
+"""Tests for the releases, the variables and the rollbacks of ``waypost deploy --from``."""
+
+import shutil
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from pathlib import Path, PurePosixPath
+from typing import Any, cast
+
+import pytest
+
+from tests.unit.deploy.fleet import Fleet, _Connection, _Killed
+from tests.unit.deploy.host import Host
+from tests.unit.deploy.tables import database, job, service
+from waypost._deploy import units
+from waypost._deploy.connection import Lost
+from waypost._deploy.on_machine import registry
+from waypost._deploy.planning import coordinator
+from waypost._deploy.planning.context import Clock
+from waypost._deploy.planning.coordinator import DeployOptions
+from waypost._deploy.shipping import build, receiver, selection, shipment
+from waypost._deploy.shipping.build import BuildState
+from waypost._deploy.shipping.receiver import Receiver
+from waypost._deploy.shipping.releases import Releases
+from waypost._deploy.shipping.shipment import BuildFailed, Shipment, read_project
+from waypost._protocol.versions import V1
+from waypost.errors import Invalid, Rejected
+
+API = service("api", "m1", **{"env.PASSWORD": "$PASSWORD"})
+WEB = service("web", "m2", **{"env.KEY": "${KEY:-none}"})
+SECRETS = "PASSWORD=first-password\nKEY=first-key\n"
+
+
+class _Machine(_Connection):
+    """A connection during whose requests the machine's own releases are at the common path."""
+
+    def __init__(self, host: Host, common: Path) -> None:
+        super().__init__(host)
+        self._machine = Receiver(host.host_name, host.root)
+        self._common = common
+
+    @property
+    def releases(self) -> Any:
+        class Proxy:
+            def __getattr__(_, method: str) -> Callable[..., Any]:  # noqa: N805
+                return partial(self._request, "call_releases", method)
+
+        cast("Any", self._machine).call_releases = self._call_releases
+        return Proxy()
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        return partial(self._request, method)
+
+    def _call_releases(self, method: str, *arguments: object) -> Any:
+        return getattr(cast("Receiver", self._machine).releases, method)(*arguments)
+
+    def _request(self, method: str, *arguments: object) -> Any:
+        own = self._host.root / "releases"
+        own.mkdir(exist_ok=True)
+        own.rename(self._common)
+        try:
+            return super().__getattr__(method)(*arguments)
+        finally:
+            self._common.rename(own)
+
+
+class Team:
+    """A project on a laptop, which is deployed to the simulated machines.
+
+    Attributes:
+        builds: The variables of each build so far.
+    """
+
+    def __init__(self, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.fleet = fleet
+        self.origin = "shop"
+        self.builds = list[Mapping[str, str]]()
+        self.fails_on = ""
+        self._project = fleet.folder / "project"
+        self._project.mkdir()
+        self._common = fleet.folder / "releases"
+        team = self
+
+        class CommonReleases(Releases):
+            def __init__(self, root: Path, source: str) -> None:
+                super().__init__(root, source)
+                self._directory = team._common / source
+
+        class Build:
+            def __init__(self, *arguments: Any) -> None:
+                team.builds.append(arguments[4])
+
+            def poll(self) -> BuildState:
+                has_failed = fleet.current.name == team.fails_on
+                return BuildState("failed" if has_failed else "done", ("built",), "It failed.")
+
+            def stop(self) -> None:
+                pass
+
+        replacements: dict[object, dict[str, object]] = {
+            units: {"RELEASES": PurePosixPath(self._common)},
+            receiver: {
+                "Build": Build,
+                "Releases": CommonReleases,
+                "find_operator_connection_string": lambda: "node",
+                "read_application": lambda *_: fleet.registry.read_record(),
+            },
+            registry: {"secret_for": lambda *_: fleet.registry.key},
+            build: dict.fromkeys(
+                ("end_leftover", "ensure_builder", "delete_cache"), lambda *_: None
+            ),
+            selection: {"origin_of": lambda _: self.origin},
+            shipment: {
+                "in_background": lambda function, *arguments: function(*arguments),
+                "Deploy": partial(
+                    coordinator.Deploy, clock=Clock(lambda: fleet.now_s, fleet.sleep)
+                ),
+            },
+        }
+        for owner, values in replacements.items():
+            for name, value in values.items():
+                monkeypatch.setattr(owner, name, value)
+
+    def write(self, code: str, text: str = API + WEB) -> None:
+        (self._project / "services.toml").write_text(f'source = "shop"\n{text}')
+        (self._project / "code").write_text(code)
+
+    def ship(self, code: str, text: str = API + WEB, env: str | None = None) -> None:
+        self.write(code, text)
+        assert self.deploy(env), self.fleet.output
+
+    def deploy(
+        self, env: str | None = None, hosts: str = "m1 m2", *, rollback: bool = False, **flags: Any
+    ) -> bool:
+        fleet = self.fleet
+        fleet._forget_latest_deploy()
+        env_file = None if env is None else self._project / "secrets"
+        if env_file:
+            env_file.write_text(env or "")
+
+        options = DeployOptions(timeout_s=3, holder="ann", **flags)
+        project = read_project(self._project, env_file, "")
+        connections = [_Machine(fleet.hosts[name], self._common) for name in hosts.split()]
+        machines = cast("list[Receiver]", connections)
+        try:
+            with Shipment(machines, project, fleet, options, is_rollback=rollback) as shipped:
+                planned = shipped.prepare()
+                return options.is_dry or shipped.run(planned)
+        except (_Killed, Lost):
+            return False
+        finally:
+            fleet.kill_at = -1
+            fleet.cut_at = -1
+            for connection in connections:
+                connection.close()
+
+    @property
+    def code(self) -> set[str]:
+        """The code from which the services run, on any machine."""
+        codes = set[str]()
+        for host in self.fleet.hosts.values():
+            for title in host.running:
+                program, label = title.split()
+                if program != "db":
+                    name = label.partition(".")[0]
+                    codes.add((host.root / "releases/shop" / name / "code").read_text())
+        return codes
+
+    def stored_code(self, host: Host) -> list[str]:
+        return sorted(file.read_text() for file in host.root.glob("releases/shop/*/code"))
+
+    def fail(self, program: str) -> None:
+        """Let the next new version of a program crash."""
+        self.fleet.modes = _Crashing(program, self.fleet.registry.record)
+
+
+class _Crashing(dict[tuple[str, str], str]):
+    def __init__(self, program: str, record: Any) -> None:
+        self._program = program
+        self._known = {release.folder for release in record.releases}
+
+    def get(self, key: tuple[str, str], default: Any = None) -> Any:
+        folder, program = key
+        return "crash" if program == self._program and folder not in self._known else default
+
+
+def _stored_text(host: Host) -> str:
+    files = [path for path in host.root.rglob("*") if path.is_file()]
+    return "".join(path.read_text(errors="replace") for path in files)
+
+
+def _in_use(host: Host, program: str) -> str:
+    return "".join(file.read_text() for file in host.private.glob(f"{program}@*.env"))
+
+
+@pytest.fixture
+def team(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Team:
+    return Team(fleet, monkeypatch)
+
+
+# Releases
+
+
+def test_repeated_command_repeats_no_job_and_no_build(team: Team) -> None:
+    text = 'build = "make"\n' + API + job("migrate")
+    team.ship("a", text, SECRETS)
+
+    team.ship("a", text, SECRETS.replace("first-key", "other-key"))
+
+    assert team.fleet.events == ["apply"]
+    assert len(team.builds) == 2
+
+
+def test_variable_of_the_build_makes_a_new_release(team: Team) -> None:
+    text = 'build = "make KEY=$KEY"\n' + API + job("migrate")
+    team.ship("a", text, SECRETS)
+
+    team.ship("a", text, SECRETS.replace("first-key", "other-key"))
+
+    assert team.builds == [{"KEY": "first-key"}] * 2 + [{"KEY": "other-key"}] * 2
+    assert team.fleet.events[0].startswith("start migrate")
+
+
+def test_failed_build_changes_nothing(team: Team) -> None:
+    text = 'build = "make"\n' + API + WEB
+    team.ship("a", text, SECRETS)
+    record = team.fleet.registry.record
+    team.write("b", text)
+    team.fails_on = "m2"
+
+    with pytest.raises(BuildFailed, match="m2: It failed"):
+        team.deploy("PASSWORD=other-password")
+
+    assert team.fleet.registry.record == record
+    assert team.stored_code(team.fleet.m1) == ["a"]
+    assert "other-password" not in _stored_text(team.fleet.m1)
+
+
+def test_missing_variable_is_refused_before_the_build(team: Team) -> None:
+    team.write("a", 'build = "make"\n' + API)
+
+    with pytest.raises(Invalid, match=r"\$PASSWORD is not set.*--env-file"):
+        team.deploy()
+
+    assert (team.builds, team.stored_code(team.fleet.m1)) == ([], [])
+
+
+def test_dry_run_neither_builds_nor_leaves_a_release(team: Team) -> None:
+    team.write("a", 'build = "make"\n' + API.replace('"true', '"built/api'))
+
+    assert team.deploy(SECRETS, is_dry=True)
+
+    assert (team.builds, team.stored_code(team.fleet.m1)) == ([], [])
+    assert "first-password" not in _stored_text(team.fleet.m1)
+
+
+def test_old_releases_are_deleted_unless_they_are_needed(team: Team) -> None:
+    text = database() + API
+    team.ship("1", text, SECRETS)
+    for code in "2345678":
+        team.ship(code, text)
+
+    assert team.stored_code(team.fleet.m1) == list("145678")  # The database runs from the first.
+    assert team.stored_code(team.fleet.m2) == list("45678")
+
+
+def test_other_project_with_the_same_source_is_refused(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.write("b")
+    team.origin = "blog"
+
+    for flags in {}, {"rollback": True}, {"is_removal": True}:
+        with pytest.raises(Rejected, match="repository shop, but this project has the Git origin"):
+            team.deploy(**flags)
+    assert team.deploy(is_same_application=True)
+
+
+def test_older_cluster_version_is_refused(team: Team) -> None:
+    team.fleet.registry.version = V1
+    team.write("a")
+
+    with pytest.raises(Rejected, match="cluster upgrade"):
+        team.deploy(SECRETS)
+
+
+def test_move_from_own_folders_keeps_the_database_and_a_versioned_job(team: Team) -> None:
+    text = database(**{"env.P": "${PASSWORD:-dev}"}) + job("seed", version="1") + WEB
+    team.fleet.release("r1", text, SECRETS)
+    assert team.fleet.deploy("r1")
+    team.write("a", text)
+
+    with pytest.raises(Rejected, match="lacks PASSWORD"):
+        team.deploy()
+    assert team.deploy(SECRETS)
+
+    assert {event.split()[1] for event in team.fleet.events[:-1]} == {"web"}
+
+
+def test_restart_and_removal_ignore_the_projects_files(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.write("b")
+
+    assert team.deploy(restarted=["api"])
+    assert team.code == {"a"}
+    assert team.deploy(is_removal=True)
+
+    for host in team.fleet.hosts.values():
+        assert (host.running, team.stored_code(host)) == ([], [])
+        assert "first-" not in _stored_text(host)
+
+
+# Variables
+
+
+def test_each_machine_gets_only_its_variables(team: Team) -> None:
+    team.ship("a", env=f"{SECRETS}SPARE=first-spare")
+
+    on_m1, on_m2 = map(_stored_text, team.fleet.hosts.values())
+    assert ["first-password" in on_m1, "first-key" in on_m1] == [True, False]
+    assert ["first-password" in on_m2, "first-key" in on_m2] == [False, True]
+    assert "first-spare" not in on_m1 + on_m2
+    assert "first-" not in str(team.fleet.registry.record)
+
+
+def test_file_with_the_secrets_stays_behind_in_later_deploys_too(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+
+    team.ship("b")
+
+    assert "first-password" not in _stored_text(team.fleet.m2)
+
+
+def test_variable_that_was_not_sent_never_gets_its_default(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.write("a", API + WEB.replace('"m2"', '"m1"'))
+
+    with pytest.raises(Rejected, match=r"lacks KEY\. .*--env-file"):
+        team.deploy()
+
+
+def test_variables_of_a_failed_deploy_are_forgotten(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.write("b")
+    team.fail("api")
+    assert not team.deploy("PASSWORD=wrong-password")
+    team.fleet.modes = {}
+
+    team.ship("c")
+
+    assert "first-password" in _in_use(team.fleet.m1, "api")
+    assert "wrong-password" not in _stored_text(team.fleet.m1)
+
+
+def test_machine_that_has_missed_a_change_needs_the_file(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.write("a", API)
+    team.fleet.m2.cut_power()
+    assert team.deploy(SECRETS.replace("first", "second"), hosts="m1")
+    team.fleet.m2.boot()
+    team.write("a")
+
+    with pytest.raises(Rejected, match=r"missed a change.*--env-file"):
+        team.deploy()
+
+
+# Rollbacks
+
+
+def test_rollback_has_todays_password(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.ship("b", env=SECRETS.replace("first", "second"))
+
+    assert team.deploy(rollback=True)
+
+    assert team.code == {"a"}
+    assert "second-password" in _in_use(team.fleet.m1, "api")
+    assert "first-password" not in _stored_text(team.fleet.m1)
+
+
+def test_rollback_never_returns_to_a_release_that_was_rolled_back(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.ship("b")
+    team.ship("bad")
+    assert team.deploy(rollback=True)
+    team.ship("c")
+
+    for expected in "b", "a":
+        assert team.deploy(rollback=True)
+        assert team.code == {expected}
+    with pytest.raises(Rejected, match="No release is known from before"):
+        team.deploy(rollback=True)
+
+
+@pytest.mark.parametrize("fault", ["build", "crash"])
+def test_rollback_after_a_failure_returns_to_the_last_success(team: Team, fault: str) -> None:
+    text = 'build = "make"\n' + API + WEB
+    team.ship("a", text, SECRETS)
+    team.ship("b", text)
+    team.write("c", text)
+    team.fail("web")
+    team.fails_on = "m1" if fault == "build" else ""
+    with suppress(BuildFailed):
+        assert not team.deploy()
+
+    for expected in "b", "a":
+        assert team.deploy(rollback=True)
+        assert team.code == {expected}
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_rollback_ends_well_after_a_kill_at_any_request(
+    team: Team, tmp_path_factory: pytest.TempPathFactory, is_rollback: bool
+) -> None:
+    fleet = team.fleet
+    team.ship("a", env=SECRETS)
+    team.ship("b")
+    team.ship("c")
+    team.write("d")
+    restore = _saved(fleet, tmp_path_factory.mktemp("saved") / "machines")
+
+    outcomes = list[set[str]]()
+    for request in count(1, 3):
+        restore()
+        fleet.kill_at = request
+        if team.deploy(SECRETS.replace("first", "second"), rollback=is_rollback):
+            break
+
+        assert team.deploy(rollback=True), fleet.output
+        outcomes.append(team.code)
+        passwords = _in_use(fleet.m1, "api"), _in_use(fleet.m2, "web")
+        assert len({"first" in text for text in passwords}) == 1
+
+    # A release that is killed before its first change has not begun.
+    allowed = [{"b"}] if is_rollback else [{"b"}, {"c"}]
+    assert sorted(set(map(frozenset, outcomes)), key=outcomes.index) == allowed
+    assert outcomes[4:] == [allowed[-1]] * len(outcomes[4:])
+
+
+def _saved(fleet: Fleet, folder: Path) -> Callable[[], None]:
+    """Return a function that brings the machines and the registry back to their present state."""
+    record = fleet.registry.record
+    tokens = dict(fleet.registry.tokens)
+    for host in fleet.hosts.values():
+        shutil.copytree(host.root, folder / host.name, symlinks=True)
+
+    def restore() -> None:
+        fleet.registry.record = record
+        fleet.registry.tokens = dict(tokens)
+        for host in fleet.hosts.values():
+            shutil.rmtree(host.root)
+            shutil.copytree(folder / host.name, host.root, symlinks=True)
+            host.boot()
+
+    return restore
