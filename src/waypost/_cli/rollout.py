@@ -411,6 +411,8 @@ def _render(current: RolloutStatus) -> "RenderableType":
         table.add_row(styled(current.version, ""), *_cells(current.new))
         table.add_row("old", *_cells(current.old))
         lines += ["", table]
+        if current.evidence:
+            lines += ["", styled(current.evidence, "")]
 
     if note := _reason(current):
         lines += ["", styled(note, "yellow" if current.waiting else color)]

@@ -14,7 +14,7 @@ async def test_every_node_counts_each_call_once(cluster: Cluster, service: str) 
     for name, total in seen.items():
 
         def note(
-            _: str, called: str, rows: list[InstanceCounts], _source: str, total: Counts = total
+            _: str, called: str, rows: list[InstanceCounts], *_rest: object, total: Counts = total
         ) -> None:
             if called == service:
                 [row] = rows

@@ -292,7 +292,7 @@ async def test_tcp_instance_that_stops_responding_degrades_its_service(
         writer.close()
 
     counts, details = Counts(), server.features.diagnostics.details
-    server.features.traffic.on_counts.append(lambda _, __, rows, ___: counts.add(rows[0].counts))
+    server.features.traffic.on_counts.append(lambda _, __, rows, *___: counts.add(rows[0].counts))
     async with await asyncio.start_server(serve, "127.0.0.1") as cache:
         await server.register(
             "cache", "a", host="127.0.0.1", port=cache.sockets[0].getsockname()[1]

@@ -78,7 +78,7 @@ async def test_own_error_is_a_status_with_the_cause(
 
 async def test_detected_calls_use_the_grpc_port_and_count_once(server: LocalServer) -> None:
     counts, address = Counts(), str(server.native_address)
-    server.features.traffic.on_counts.append(lambda _, __, rows, ___: counts.add(rows[0].counts))
+    server.features.traffic.on_counts.append(lambda _, __, rows, *___: counts.add(rows[0].counts))
     async with grpc_replicas(count=1) as group, replicas(count=1) as web:
         ports = {"grpc": group.ports[0]}
         await server.register("orders", "a", host="127.0.0.1", port=web.ports[0], ports=ports)
@@ -198,7 +198,7 @@ async def test_only_a_call_with_time_left_is_long_poll(
 ) -> None:
     monkeypatch.setattr("waypost._client.consumer.traffic.OVERDUE_S", 0.05)
     rows = list[InstanceCounts]()
-    server.features.traffic.on_counts.append(lambda _, __, new, ___: rows.extend(new))
+    server.features.traffic.on_counts.append(lambda _, __, new, *___: rows.extend(new))
     async with grpc_replicas("hangs", count=1) as group:
         await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
         balancer = waypost.Balancer(str(server.native_address))

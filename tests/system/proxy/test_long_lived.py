@@ -94,7 +94,7 @@ async def test_replaced_instance_loses_its_connections_without_an_error(
     server: LocalServer, connection: Connection, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counts = Counts()
-    server.features.traffic.on_counts.append(lambda _, __, rows, ___: counts.add(rows[0].counts))
+    server.features.traffic.on_counts.append(lambda _, __, rows, *___: counts.add(rows[0].counts))
     async with connection.open(kind):
         assert await connection.is_open()
         await connection.register("a", connection.other_port)

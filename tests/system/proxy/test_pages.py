@@ -41,7 +41,7 @@ class Site:
         """The headers of the responses to ``/given/STATUS``."""
         self.rows: list[InstanceCounts] = []
         server.features.traffic.shortest_s = 0.05
-        server.features.traffic.on_counts.append(lambda _, __, rows, ___: self.rows.extend(rows))
+        server.features.traffic.on_counts.append(lambda _, __, rows, *___: self.rows.extend(rows))
 
     async def app(self, version: str, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] == "http":

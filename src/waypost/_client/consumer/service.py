@@ -206,6 +206,7 @@ class LiveService:
         self.traffic.set_enabled(not live_view.is_static)
 
         rule = live_view.rule
+        self.traffic.follow_rollout(rule, self._clock_ns)
         reachable = self._select_for_pool(matches)
         is_local = not any(record.site for record in matches)  # Other sites get no reports.
         can_report = is_local and self.traffic.reporter is not None and live_view.can_report

@@ -10,16 +10,19 @@ and the latency bucket. A negative marker can replace the bucket, as in
     Abandoned, because it was no longer needed  Latency or UNTIMED  No
     With a failure, or with status CANCELED     FAILED              No
 
-Three kinds of attempt are treated specially:
+Four kinds of attempt are treated specially:
 
 - A *long poll* is expected to be slow or to be canceled. Its status gets the prefix ``LONG_POLL``.
 - A *page part* belongs to the load of a web page, and its failure also fails that page load. Its
   status gets the prefix ``PAGE_PART``.
+- An attempt that began before the canary gets that prefix too, so that the rollout leaves it out.
+  That does not apply to a fast success, which must stay cheap to count.
 - An attempt at an instance of a remote site is not counted, because other sites get no reports.
 
 Any thread may call these methods.
 """
 
+from collections.abc import Callable
 from time import monotonic_ns
 from typing import Final, Protocol
 
@@ -44,6 +47,7 @@ from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED
 from waypost._protocol.reports.tally import CallResult, Tally, is_early
 from waypost._protocol.reports.traffic import bucket_of
+from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import SITE_KEY, Instance
 
 FIRST_ATTEMPTS_MAX: Final = 10
@@ -86,6 +90,20 @@ class ServiceTraffic:
         """The reporter's ``pause_count`` when the latest first call ended, or None before that."""
         self._first_call_attempts = 0
         """The number of attempts that the current first call has made."""
+        self._canary_run: tuple[int, int] | None = None
+        """The start and the number of resumptions of the latest rollout that had a canary."""
+        self._canary_began_ns = -1
+
+    def follow_rollout(self, rule: RoutingRule | None, clock_ns: Callable[[], int]) -> None:
+        """Separate the attempts from before a canary from those that its rollout counts."""
+        if rule is None or rule.rollout is None or rule.canary is None:
+            return
+        run = rule.rollout.started_ms, rule.rollout.resumptions
+        if run != self._canary_run:
+            self._canary_run = run
+            self._canary_began_ns = clock_ns()
+            if self.reporter is not None:  # The rollout ignores a report that began before it.
+                self.reporter.end_period()
 
     def set_enabled(self, is_enabled: bool) -> None:
         self.reporter = self._client_reporter if is_enabled else None
@@ -111,7 +129,7 @@ class ServiceTraffic:
         """Count an attempt that has had no response for ``OVERDUE_S``."""
         reporter = self.reporter
         if reporter is not None and _is_local(attempt):
-            prefix = _status_prefix(attempt, status="", bucket=OVERDUE)
+            prefix = self._status_prefix(attempt, status="", bucket=OVERDUE)
             reporter.tally.count(self._key(attempt, prefix, OVERDUE))
 
     def forget(self, attempt: _Attempt) -> None:
@@ -190,7 +208,7 @@ class ServiceTraffic:
         request: tuple[str, str] | None,
     ) -> None:
         """Count an attempt that has failed, was slow, or is a page part or a stream."""
-        prefix = _status_prefix(attempt, status, bucket)
+        prefix = self._status_prefix(attempt, status, bucket)
         if prefix == PAGE_PART:
             self._judge_page(tally, attempt, status)
 
@@ -211,7 +229,8 @@ class ServiceTraffic:
         now_ns = monotonic_ns()
         opened_ns = tally.streams.get(attempt, now_ns)
         is_old_stream = not is_early(now_ns - opened_ns)
-        if attempt.page_part is not None and not is_old_stream:
+        is_current = attempt.began_ns >= self._canary_began_ns and not is_old_stream
+        if attempt.page_part is not None and is_current:
             row = self._live_view.service, attempt.instance.id, attempt.instance.version
             tally.judge_page(row, attempt.page_part, status)
 
@@ -249,15 +268,14 @@ class ServiceTraffic:
             self._first_call_attempts = 0
         reporter.report_now()
 
-
-def _status_prefix(attempt: _Attempt, status: str, bucket: int) -> str:
-    """Return ``LONG_POLL``, ``PAGE_PART`` or "", in that order of precedence."""
-    is_normal_for_long_poll = long_poll_status(status, bucket) != status  # It is slow or canceled.
-    if is_normal_for_long_poll and attempt.is_long_poll:
-        return LONG_POLL
-    if attempt.page_part is not None:
-        return PAGE_PART
-    return ""
+    def _status_prefix(self, attempt: _Attempt, status: str, bucket: int) -> str:
+        """Return ``LONG_POLL``, ``PAGE_PART`` or "", in that order of precedence."""
+        is_slow_or_canceled = long_poll_status(status, bucket) != status
+        if is_slow_or_canceled and attempt.is_long_poll:
+            return LONG_POLL
+        if attempt.page_part is not None or attempt.began_ns < self._canary_began_ns:
+            return PAGE_PART
+        return ""
 
 
 def _is_local(attempt: _Attempt) -> bool:

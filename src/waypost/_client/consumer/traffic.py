@@ -99,6 +99,12 @@ class TrafficReporter:
                 # The caller's context refers to its call, and would keep its connections open.
                 self._loop.call_soon_threadsafe(self._start_timer, context=Context())
 
+    def end_period(self) -> None:
+        """Send the pending report early, without waiting for it. Any thread may call this."""
+        if self.is_scheduled and self._pid == os.getpid():
+            with suppress(RuntimeError):  # The loop may be closed.
+                self._loop.call_soon_threadsafe(self.report, context=Context())
+
     def report_now(self) -> None:
         """Send a report, and block until it has left the process. Any thread may call this."""
         is_forked_child = self._pid != os.getpid()

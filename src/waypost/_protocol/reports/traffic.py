@@ -81,7 +81,8 @@ PageRole = Literal["", "part", "failure"]
 Those requests are not independent, so a rollout counts each page load as one call.
 
 - ``""``: ordinary attempts, which include the page loads.
-- ``part``: the pages' other requests. They count everywhere except in a rollout.
+- ``part``: the pages' other requests, and attempts that began before the canary. They count
+  everywhere except in a rollout.
 - ``failure``: the page loads in which one of those requests failed. Only a rollout counts them.
 """
 

@@ -105,6 +105,8 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
         decided_by: The witnesses whose reports have led to the verdict.
         new: The calls to the new version, or None after the rollout has ended.
         old: The calls to the old versions, or None after the rollout has ended.
+        evidence: Sentences with the figures that lean against the new version, or else with its
+            failed calls. It is "" unless the canary is running or paused.
     """
 
     service: ServiceName
@@ -123,6 +125,7 @@ class RolloutStatus(RolloutPlan, frozen=True, kw_only=True):
     decided_by: tuple[str, ...] = ()
     new: VersionFigures | None = None
     old: VersionFigures | None = None
+    evidence: str = ""
 
     @property
     def is_active(self) -> bool:

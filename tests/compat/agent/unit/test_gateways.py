@@ -38,7 +38,7 @@ async def test_report_is_forwarded_with_its_token(server: LocalServer) -> None:
     await enforce(server)
     seen: list[tuple[str, str, int]] = []
     server.features.traffic.on_counts.append(
-        lambda identity, _service, rows, _source: seen.extend(
+        lambda identity, _service, rows, *_rest: seen.extend(
             (identity, row.version, row.counts.errors) for row in rows
         )
     )

@@ -67,7 +67,7 @@ class Node:
         """Return a list that receives the rows of all later traffic reports."""
         rows: list[InstanceCounts] = []
         listeners = self._thread.server.features.traffic.on_counts
-        listeners.append(lambda _who, _service, new, _source: rows.extend(new))
+        listeners.append(lambda _who, _service, new, *_rest: rows.extend(new))
         return rows
 
     def write(self, command: Command) -> None:

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, redirect_stdout, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, redirect_stdout, suppress
 from typing import Any
 
 import msgspec
@@ -84,6 +84,40 @@ async def described(address: str, service: str) -> str:
         with redirect_stdout(io.StringIO()) as text:
             describe._print(shown)
     return " ".join(text.getvalue().split())
+
+
+async def test_rollout_counts_only_the_calls_that_began_after_it() -> None:
+    async with traffic_harness() as harness, AsyncExitStack() as stack:
+        harness.traffic.shortest_s = 600
+        registry = await stack.enter_async_context(waypost.connect(harness.address, cache_dir=None))
+        reporter = core_of(registry).traffic
+        assert reporter is not None
+        await make_calls(registry, 1, bad=2)
+        # A node knows the start of a report only to within the report's time on the network.
+        await wait_until(lambda: reporter._timer, "the report's period has begun")
+        reporter._began_s -= 60
+
+        with suppress(KeyError):
+            async with registry.service("orders").call():
+                await harness.server.register("orders", "o-2", version="2", host="127.1.0.2")
+                await registry.start_rollout("orders", "2", steps=[50], hold=600)
+                await wait_until(
+                    lambda: sum(row.counts.errors for row in harness.rows) == 2,
+                    "the client has ended its report early",
+                )
+                raise KeyError
+        await make_calls(registry, 4)
+        reporter.end_period()
+        await wait_until(
+            lambda: sum(row.counts.requests for row in harness.rows) == 8, "all calls are reported"
+        )
+
+        assert sum(row.counts.errors for row in harness.rows) == 3
+        status = await registry.rollout("orders")
+        assert status.new is not None
+        assert status.old is not None
+        assert status.new.requests + status.old.requests == 4
+        assert status.new.errors + status.old.errors == 0
 
 
 async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> None:

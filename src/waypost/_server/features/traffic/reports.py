@@ -56,8 +56,9 @@ from waypost.model import ServiceName, validate_service
 _LATE_S: Final = 2.0
 """How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
 
-OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource], None]
-"""A callback that receives an identity, a service, the attempts by instance and their source.
+OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource, float], None]
+"""A callback that receives an identity, a service, the attempts by instance, their source, and the
+number of seconds since the report's period began.
 
 The counts must not be changed. The identity is "" for a client without a token.
 """
@@ -240,7 +241,7 @@ class Traffic:
         period: tuple[float, float],
     ) -> int:
         """Store the attempts on one service, and return their cost."""
-        _, ended_s = period
+        began_s, ended_s = period
         # If a request for a part of a web page fails, the report has an extra row that marks the
         # whole page as failed. Such a row is not an attempt. Only the callbacks get it.
         attempts = [row for row in rows if row.page_role != "failure"]
@@ -250,8 +251,9 @@ class Traffic:
             self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
 
         versions = self._store_attempts(reporter, name, attempts, period)
+        age_s = self._clock.now_s() - began_s
         for callback in self.on_counts:
-            callback(reporter.identity, name, rows, reporter.source)
+            callback(reporter.identity, name, rows, reporter.source, age_s)
         return cost_of_attempts(rows, with_errors, versions)
 
     def _store_attempts(

@@ -32,6 +32,26 @@ def test_default_plan_takes_100_seconds_and_leaves_no_split() -> None:
     assert (run.rollout.label, run.rollout.decided_by, run.rule.shares) == ("passed", ("shop",), {})
 
 
+@pytest.mark.parametrize(
+    ("new", "figure"),
+    [
+        (replace(GOOD, not_found=0.02), "calls got the status 404"),
+        (replace(GOOD, redirects=0.9), "calls were redirected"),
+        (SLOW, "Its p9"),
+    ],
+)
+def test_status_shows_the_suspected_figure_before_the_rejection(new: Version, figure: str) -> None:
+    run = Run(new)
+    shown = ""
+    while run.rollout.is_active:
+        shown = run.status.evidence
+        run.until(run.second + 1)
+
+    assert run.rollout.state == "rolled_back"
+    assert figure in shown
+    assert "failed" not in shown
+
+
 def test_canary_gets_at_most_its_share_by_instances() -> None:
     assert Run(Version(replicas=1)).until(60).shares == {OLD: 80, NEW: 20}
 

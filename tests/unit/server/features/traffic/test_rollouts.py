@@ -125,6 +125,53 @@ async def called_service(old: int = 1, new: int = 1) -> AsyncIterator[Harness]:
         yield web
 
 
+# Evidence
+
+
+async def test_second_attempt_ignores_a_late_report_about_the_first() -> None:
+    async with called_service() as web:
+        await web.start()
+        await web.run(2, shop=GOOD)
+        await web.act("abort")
+        await web.start()
+        await web.run(1)
+
+        rows = [InstanceCounts("2-1", "2", _counts(1, failing=1))]
+        web.server.features.traffic.report("shop", TrafficReport("shop", 3_000, {"web": rows}))
+        await web.run(1, shop=GOOD)
+
+        assert (await web.status()).evidence == "0 of its 100 calls failed, against 0 of 100."
+
+
+@pytest.mark.parametrize(
+    ("counts", "evidence"),
+    [
+        (Counts(20, client_errors=9), "9 of its 20 calls got a client error, against 1 of 20."),
+        (Counts(20, client_errors=1), "0 of its 20 calls failed, against 0 of 20."),
+        (Counts(20, overdue=2), "2 of its calls had no response after 5 s, against 0."),
+        (
+            Counts(20, 1, client_errors=9),
+            (
+                "1 of its 20 calls failed, against 0 of 20. "
+                "9 of its 20 calls got a client error, against 1 of 20."
+            ),
+        ),
+    ],
+)
+async def test_status_shows_the_figures_that_lean_against_the_canary(
+    counts: Counts, evidence: str
+) -> None:
+    async with called_service() as web:
+        await web.start()
+        await web.run(1)
+
+        old = InstanceCounts("1-1", "1", Counts(20, client_errors=1))
+        rows = [old, InstanceCounts("2-1", "2", counts)]
+        web.server.features.traffic.report("shop", TrafficReport("shop", 500, {"web": rows}))
+
+        assert (await web.status()).evidence == evidence
+
+
 # Holds
 
 

@@ -158,7 +158,7 @@ async def test_report_of_a_long_stall_is_no_spike() -> None:
 async def test_unknown_names_are_ignored_but_removed_versions_count() -> None:
     harness, figures = TrafficHarness(), list[tuple[str, list[str]]]()
     harness.traffic.on_counts.append(
-        lambda _, name, rows, _source: figures.append((name, [row.version for row in rows]))
+        lambda _, name, rows, *_rest: figures.append((name, [row.version for row in rows]))
     )
     await harness.wait(5)
     harness.report("shop", counts(5), "unknown")

@@ -195,6 +195,7 @@ export async function rolloutCard({ service, rollout }, routes) {
     waiting && h("p.verdict.soft", waiting),
     warning && h("p.verdict.warn", warning),
     status.new && status.has_begun && comparison(status),
+    status.evidence && h("p", status.evidence),
     h("small", notes.filter(Boolean).join(" · ")),
   );
 }

@@ -168,6 +168,7 @@ class RolloutController:
         service: ServiceName,
         rows: Sequence[InstanceCounts],
         source: TrafficSource,
+        age_s: float,
     ) -> None:
         """Take a report's rows for one service: note the call and the caller, and add evidence."""
         identity = identity or ANYONE
@@ -180,7 +181,7 @@ class RolloutController:
             self._callers[service] = [*others, tenant][-RULE_ITEMS_MAX:]
 
         if (progress := self._refresh_progress(service)) is not None:
-            progress.add(identity, rows, source)
+            progress.add(identity, rows, source, began_ms=self.now_ms - int(age_s * 1000))
 
     def _exists(self, service: ServiceName) -> bool:
         catalog = self._node.catalog

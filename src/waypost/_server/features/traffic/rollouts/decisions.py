@@ -84,13 +84,16 @@ def decide(progress: Progress, now_ms: int, fleet: Fleet) -> RoutingRule | None:
 def current_status(progress: Progress, service: str) -> RolloutStatus:
     """Return the rollout with its figures."""
     is_running = progress.rollout.state == "running"
+    new = progress.new_calls.merged()
+    old = progress.old_calls.merged()
     return replace(
         verdicts.status_of(service, progress.rule, progress.fleet),
         waiting=concern_of(progress) if is_running else "",
         step_hold_ms=hold_ms(progress) if is_running else 0,
         hold_left_ms=hold_left_ms(progress) if is_running else 0,
-        new=verdicts.figures_of(progress.new_calls.merged()),
-        old=verdicts.figures_of(progress.old_calls.merged()),
+        new=verdicts.figures_of(new),
+        old=verdicts.figures_of(old),
+        evidence=verdicts.describe_evidence(progress.witnesses.suspicion(), new, old),
     )
 
 

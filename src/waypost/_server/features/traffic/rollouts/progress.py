@@ -9,6 +9,7 @@ The *fleet* is the service's instances. A *witness* is a reporter whose calls co
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from math import inf
 
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._protocol.routing.rules import RoutingRule
@@ -89,6 +90,8 @@ class Progress:
         self.rule = rule
         self.rollout = rollout
         self._may_operate = may_operate
+        self._counts_from_ms = min(rollout.since_ms, now_ms)
+        """The cluster time from which calls count."""
 
         # If the rollout is past its first step, assume that each earlier step took its least time.
         earlier_steps_ms = holds.holds_before(rollout.plan, rollout.step)
@@ -126,10 +129,23 @@ class Progress:
         self.rule = rule
         self.rollout = rule.rollout
 
-    def add(self, identity: str, rows: Sequence[InstanceCounts], source: TrafficSource) -> None:
-        """Add a traffic report, which has one row of counts for each instance that was called."""
+    def add(
+        self,
+        identity: str,
+        rows: Sequence[InstanceCounts],
+        source: TrafficSource,
+        *,
+        began_ms: float = inf,
+    ) -> None:
+        """Add a traffic report, which has one row of counts for each instance that was called.
+
+        ``began_ms`` is the cluster time at which its period began. A report from before the canary
+        is left out, because it may be about an earlier instance with the same id and version.
+        """
         if has_calls(rows):
             self.timers.called_at_ms = self.timers.decided_at_ms
+        if began_ms < self._counts_from_ms:
+            return
 
         is_provider = source == "provider"
         rejected = self.rule.rejected

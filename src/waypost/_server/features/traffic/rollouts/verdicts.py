@@ -27,6 +27,8 @@ _SUSPICIONS: Final[dict[Signal, str]] = {
     "client_errors": "may return more client errors than the old version",
     "redirects": "may redirect more calls than the old version",
 }
+_NOTABLE_RATIO: Final = 1.25
+"""How many times the old version's rate a figure must be for a status to show it unsuspected."""
 
 
 def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
@@ -47,7 +49,7 @@ def _describe_fault(signal: Signal, new: Sums, old: Sums) -> str:
     if signal == "errors":
         return _describe_errors(new, old)
     if signal == "no_route":
-        status = max(NO_ROUTE_STATUSES, key=lambda label: new.statuses.get(label, 0))
+        status = _most_frequent_no_route(new)
         figures = against(new.statuses.get(status, 0), old.statuses.get(status, 0))
         return f"may have lost a route, because it responds with {status}. {figures}"
     if signal == "client_errors":
@@ -56,11 +58,19 @@ def _describe_fault(signal: Signal, new: Sums, old: Sums) -> str:
     if signal == "redirects":
         return f"responds to most calls with a redirect. {against(new.redirects, old.redirects)}"
     if signal == "overdue":
-        return (
-            f"hangs more often than the old version. {new.overdue:,.0f} of its calls "
-            f"had no response after {OVERDUE_S} s, against {old.overdue:,.0f}."
-        )
+        return f"hangs more often than the old version. {_describe_overdue(new, old)}"
     return _describe_slowness(signal, new, old)
+
+
+def _most_frequent_no_route(new: Sums) -> str:
+    return max(NO_ROUTE_STATUSES, key=lambda label: new.statuses.get(label, 0))
+
+
+def _describe_overdue(new: Sums, old: Sums) -> str:
+    return (
+        f"{new.overdue:,.0f} of its calls had no response after {OVERDUE_S} s, "
+        f"against {old.overdue:,.0f}."
+    )
 
 
 def _describe_errors(new: Sums, old: Sums) -> str:
@@ -75,16 +85,53 @@ def _describe_errors(new: Sums, old: Sums) -> str:
     return why
 
 
-def _describe_slowness(signal: Signal, new: Sums, old: Sums) -> str:
+def _percentiles(signal: Signal, new: Sums, old: Sums) -> str:
+    """Compare the percentile that a signal of slowness is about, or return "" if it is unknown."""
     percentile = {"tail": 99, "wide_tail": 97}.get(signal, 90)
-    why = "is slower than the old version."
     new_ms = _quantile_ms(new, percentile / 100)
     old_ms = _quantile_ms(old, percentile / 100)
-    if new_ms is not None and old_ms is not None:
-        why += f" Its p{percentile} was {new_ms:,g} ms, against {old_ms:,g} ms."
+    if new_ms is None or old_ms is None:
+        return ""
+    return f"Its p{percentile} was {new_ms:,g} ms, against {old_ms:,g} ms."
+
+
+def _describe_slowness(signal: Signal, new: Sums, old: Sums) -> str:
+    why = f"is slower than the old version. {_percentiles(signal, new, old)}".strip()
     if signal == "cold":
         why += " If it only needs time to warm up, set warm_up in the rollout's plan."
     return why
+
+
+def describe_evidence(suspicion: Signal | None, new: Sums, old: Sums) -> str:
+    """Return the figures that lean against a running canary, or else that of its failed calls."""
+
+    def leans(signal: Signal, new_count: float, old_count: float) -> bool:
+        is_higher = new_count * max(old.requests, 1) > _NOTABLE_RATIO * old_count * new.requests
+        return signal == suspicion or is_higher
+
+    def against(event: str, new_count: float, old_count: float) -> str:
+        return (
+            f"{new_count:,.0f} of its {new.requests:,.0f} calls {event}, "
+            f"against {old_count:,.0f} of {old.requests:,.0f}."
+        )
+
+    sentences = list[str]()
+    if suspicion == "no_route":
+        status = _most_frequent_no_route(new)
+        counts = new.statuses.get(status, 0), old.statuses.get(status, 0)
+        sentences.append(against(f"got the status {status}", *counts))
+    elif leans("client_errors", new.client_errors, old.client_errors):
+        sentences.append(against("got a client error", new.client_errors, old.client_errors))
+    if suspicion == "redirects":
+        sentences.append(against("were redirected", new.redirects, old.redirects))
+    if leans("overdue", new.overdue, old.overdue):
+        sentences.append(_describe_overdue(new, old))
+    if suspicion and suspicion not in _SUSPICIONS and (slow := _percentiles(suspicion, new, old)):
+        sentences.append(slow)
+
+    if not sentences or leans("errors", new.errors, old.errors):
+        sentences.insert(0, against("failed", new.errors, old.errors))
+    return " ".join(sentences)
 
 
 def describe_failures(version: str, failures: Failures) -> str:
