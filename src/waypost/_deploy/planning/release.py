@@ -14,6 +14,7 @@ the wanted version for each machine, and it groups the machines as follows:
 
 - ``changing``: They start new replicas, in ``batches`` that follow each other.
 - ``unchanged``: They already have the wanted version.
+- ``paused``: They get the wanted version without replicas. Those in ``pausing`` lack that so far.
 - ``leaving``: They have the program, but must lose it.
 - ``superseded``: They have the program installed, but an earlier deploy has stopped it there.
 
@@ -31,6 +32,7 @@ from waypost._deploy.planning.health_checks import HealthChecks
 from waypost._deploy.planning.plan import listed
 from waypost._deploy.planning.reporting import (
     describe_run,
+    report_pause,
     report_removal,
     report_step,
     report_unchanged,
@@ -88,12 +90,14 @@ class Releaser:
             yield from self._release_one_time_job(step)
         else:
             yield from self._release_scheduled_job(step)
+        self._accept_without_replicas(step)
 
         # Wait until the old version has stopped. The new callers of later steps must not reach it,
         # and it needs its token, which ``finish_step`` may revoke, for as long as it runs.
-        yield from self._await_drain(step.name, [*step.changing, *step.leaving])
+        yield from self._await_drain(step.name, [*step.changing, *step.pausing, *step.leaving])
 
         self._writer.finish_step(step)
+        report_pause(self._reporter, step)
         report_removal(self._reporter, step)
         if step.kind == "job":
             self._report_ongoing_runs(step)
@@ -289,6 +293,13 @@ class Releaser:
 
         for machine in step.unchanged:
             self._resume_if_superseded(step, machine)
+
+    def _accept_without_replicas(self, step: Step) -> None:
+        """Install the wanted version where the program is paused, which stops the old replicas."""
+        self._writer.announce_trials(step, step.pausing)
+        for machine in step.pausing:
+            self._fleet.machines[machine].start(step.name, step.versions[machine], step.job_key)
+            self._accept(step, machine)
 
     def _resume_if_superseded(self, step: Step, machine: str) -> None:
         """Start an installed version again that an earlier deploy has stopped on a machine.

@@ -57,7 +57,17 @@ def report_step(reporter: Reporter, step: Step, result: str, why: str = "") -> N
 
 
 def report_unchanged(reporter: Reporter, step: Step) -> None:
-    report_step(reporter, step, "done before" if step.runs_once else "unchanged")
+    if step.paused_service:
+        why = f"It runs after {step.paused_service}, which is paused."
+        report_step(reporter, step, "skipped", why)
+    else:
+        report_step(reporter, step, "done before" if step.runs_once else "unchanged")
+
+
+def report_pause(reporter: Reporter, step: Step, result: str = "paused") -> None:
+    """Name the machines on which a program has no replicas, if any."""
+    if step.paused:
+        report_step(reporter, step, result, f"It has replicas = 0 on {', '.join(step.paused)}.")
 
 
 def report_removal(reporter: Reporter, step: Step) -> None:
@@ -88,7 +98,7 @@ def describe_run(step: Step, machine: str, run: OngoingRun) -> str:
 
 def report_intention(reporter: Reporter, step: Step) -> None:
     """Show what a step would change."""
-    is_stopped_somewhere = any(machine in step.versions for machine in step.superseded)
+    is_stopped_somewhere = any(machine in step.unchanged for machine in step.superseded)
     if step.batches:  # Some machines would change.
         why = f"On {', '.join(step.changing)}."
         if step.is_canary and step.old_versions:
@@ -98,9 +108,10 @@ def report_intention(reporter: Reporter, step: Step) -> None:
         report_step(reporter, step, _intention_of(step), why)
     elif not step.runs_once and is_stopped_somewhere:
         report_step(reporter, step, "would start", "An earlier deploy has stopped it.")
-    elif step.spec is not None:
+    elif step.unchanged:
         report_unchanged(reporter, step)
 
+    report_pause(reporter, step, "would be paused" if step.pausing else "paused")
     if step.leaving:
         reporter.result(step.name, "", "would be removed", f"From {', '.join(step.leaving)}.")
 

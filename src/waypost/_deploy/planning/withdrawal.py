@@ -54,7 +54,7 @@ class Withdrawal:
         # A step without batches changes no machine, so it has no version to judge.
         unjudged = [step for step in self._schedule.ongoing if step.batches and step not in done]
         for step in unjudged:
-            if step is not failed:
+            if step is not failed and not step.runs_once:  # A job's run continues.
                 report_step(self._reporter, step, "canceled", "It is removed without a verdict.")
 
         self._schedule.wait_for(self._releaser.end_trials())
