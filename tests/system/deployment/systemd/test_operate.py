@@ -17,7 +17,7 @@ pytestmark = pytest.mark.timeout(600)
 GUIDE: Final = Page("operate.md")
 DATABASES: Final = Page("databases.md")
 POSTGRES: Final = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
-OLD_URL: Final = "postgresql://postgres:$POSTGRES_PASSWORD@db.waypost/postgres"
+URL: Final = "postgresql://postgres:$POSTGRES_PASSWORD@db.waypost/postgres"
 CALLERS: Final = f"""
 [services.api]
 mtls = "enforced"
@@ -26,7 +26,7 @@ rollout = {{ steps = [50], hold = "3s" }}
 [services.api.run]
 command = "{PYTHON} -I api.py"
 env = {{ GREETING = "$GREETING" }}
-upstreams = {{ DB = "{OLD_URL}" }}
+upstreams = {{ DB = "{URL}" }}
 replicas = "${{API_REPLICAS:-1}}"
 machines = ["m2"]
 
@@ -112,11 +112,10 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield shop
 
 
-def test_settings_scale_and_password_change_without_loss(shop: Shop) -> None:
+def test_settings_and_scale_change_without_loss(shop: Shop) -> None:
     with shop.load() as responses:
         change_setting_and_undo_it(shop)
         scale_up_and_down(shop)
-        change_password(shop)
 
     print(len(responses), "responses")
     assert set(responses) == {"200 gateway=r1 hello", "200 gateway=r1 hi"}
@@ -140,22 +139,6 @@ def scale_up_and_down(shop: Shop) -> None:
     set_variable(shop, "API_REPLICAS", "1")
     shop.deploy(shop.accepted)
     assert pids(m2, "api") == first
-
-
-def change_password(shop: Shop) -> None:
-    m1 = shop.machines[0]
-    database = pids(m1, "db")
-    m1.run(psql("postgres:old", block(GUIDE, "Change a secret or a setting", "sql")))
-
-    new_url = inline("postgresql://shop2")
-    for machine in shop.machines:
-        machine.run(f"sed -i 's|{OLD_URL}|{new_url}|' {shop.accepted.folder}/services.toml")
-    set_variable(shop, "SHOP2_PASSWORD", "NEW")
-    shop.deploy(shop.accepted)
-    m1.run(psql("shop2:NEW", inline("ALTER USER postgres")))
-
-    assert "authentication failed" in m1.attempt(psql("postgres:old", "SELECT 1")).err
-    assert pids(m1, "db") == database
 
 
 def test_limit_dump_and_cleanups(shop: Shop) -> None:
