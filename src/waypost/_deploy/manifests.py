@@ -295,10 +295,10 @@ def _decoded(file: Path) -> _Manifest:
 
 def _is_of_shipped_folder(file: Path) -> bool:
     """Return True if a file is the manifest of a shipped release that still exists."""
-    if file.name.startswith("."):  # An interrupted write has left it.
+    try:
+        folder = _decoded(file).shipped_folder
+    except (zlib.error, msgspec.DecodeError):  # An interrupted write has left it.
         return False
-
-    folder = _decoded(file).shipped_folder
     return bool(folder) and not is_deleted(Path(os.fsdecode(folder)))
 
 

@@ -133,7 +133,7 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
             real_run(*words)
 
     monkeypatch.setattr(systemd_host, "run", run)
-    monkeypatch.setattr(os, "fsync", lambda _: None)  # Thousands of them would take long.
+    monkeypatch.setattr(os, "fsync", Mock())  # Thousands of them would take long.
     return recorded
 
 
@@ -186,6 +186,7 @@ def test_odd_names_survive(site: Site) -> None:
     assert site.manifests.compare(site.folder(SECOND)) == Comparison(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_compressible", [False, True])
 def test_large_file_travels_in_pieces(
     site: Site, monkeypatch: pytest.MonkeyPatch, is_compressible: bool
@@ -442,6 +443,26 @@ def test_build_may_not_redirect_the_mount_point(site: Site, tmp_path: Path) -> N
     assert not (tmp_path / "outside").exists()
 
 
+@pytest.mark.parametrize("name", ["services.toml", ".env", ".env.local"])
+def test_build_may_not_link_a_mount_point_through_its_cache(
+    site: Site, tmp_path: Path, name: str
+) -> None:
+    def build(folder: Path) -> None:
+        shutil.copy(folder / "services.toml", folder / "copy")
+        (tmp_path / "cache").symlink_to(folder / "copy")
+        (folder / name).unlink(missing_ok=True)
+        (folder / name).symlink_to(tmp_path / "cache")
+
+    with pytest.raises(Rejected, match=name):
+        site.ship(FIRST, PROJECT, build)
+
+
+def test_configuration_may_be_a_link_in_the_project(site: Site) -> None:
+    site.ship(FIRST, {**PROJECT, "services.toml": Link("current/main.py")})
+
+    assert site.releases.is_complete(FIRST)
+
+
 # Manifests
 
 
@@ -570,6 +591,7 @@ def test_copy_deletes_the_release_of_an_interrupted_build(site: Site) -> None:
     assert site.names == [SECOND]
 
 
+@pytest.mark.slow
 def test_deletion_copes_with_what_a_build_leaves(site: Site, tmp_path: Path) -> None:
     assert sys.platform == "linux"
     (tmp_path / "outside").mkdir()
@@ -630,6 +652,7 @@ class Power:
             self._unsynced.clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_build", [False, True])
 @pytest.mark.parametrize("has_earlier", [False, True])
 def test_power_cut_at_each_operation_of_shipping(
@@ -666,6 +689,7 @@ def test_power_cut_at_each_operation_of_shipping(
             break
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_needed_again", [False, True])
 def test_power_cut_at_each_operation_of_pruning(tmp_path: Path, is_needed_again: bool) -> None:
     for count in itertools.count():

@@ -10,7 +10,7 @@ no path and no contents.
 """
 
 # pathlib takes no bytes, and is too slow to use for each of 100,000 files.
-# ruff: noqa: PTH101, PTH102, PTH108, PTH113, PTH211
+# ruff: noqa: PTH101, PTH102, PTH108, PTH113, PTH114, PTH115, PTH211
 
 import errno
 import hashlib
@@ -20,7 +20,7 @@ import shutil
 import stat
 import zlib
 from collections import deque
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -28,7 +28,7 @@ from typing import Final
 import msgspec
 
 from waypost._application.files import DEFAULT_FILE
-from waypost._application.variables import env_file_name
+from waypost._application.variables import ENV_FILE, env_file_name
 from waypost._consensus.storage.files import create_directory, write_at
 from waypost._deploy import manifests, units
 from waypost._deploy import systemd_host as host
@@ -325,7 +325,7 @@ class _Copy:
             raise changed_error(self._awaited[0].path)
 
         for path, target in self._targets.items():
-            if b"\0" in target or _leaves_release(path, self._targets):
+            if b"\0" in target or _leaves_release(path, self._targets.get):
                 raise Invalid(
                     f"The link {_shown(path)} leads out of the release. Remove it, or make it a "
                     "relative link to a file of the project."
@@ -463,7 +463,7 @@ def _is_untouched(file: File, entry: Entry, status: os.stat_result) -> bool:
     return has_contents and status.st_mode == _MODES[file.kind] and status.st_uid == os.geteuid()
 
 
-def _leaves_release(link: bytes, targets: Mapping[bytes, bytes]) -> bool:
+def _leaves_release(link: bytes, target_of: Callable[[bytes], bytes | None]) -> bool:
     """Resolve a link as Linux does, since ".." after another link is not what it seems."""
     here = list[bytes]()
     waiting = deque(link.split(b"/"))
@@ -475,7 +475,7 @@ def _leaves_release(link: bytes, targets: Mapping[bytes, bytes]) -> bool:
             if not here:
                 return True
             here.pop()
-        elif target := targets.get(b"/".join((*here, name))):
+        elif target := target_of(b"/".join((*here, name))):
             if target.startswith(b"/"):
                 return True
             waiting.extendleft(reversed(target.split(b"/")))
@@ -497,19 +497,23 @@ def _create_directory(path: bytes) -> None:
     os.chmod(path, 0o755)
 
 
-def _own_file(folder: Path, name: str) -> Path | None:
-    """Return the regular file of a release that a name leads to, or None."""
-    if not os.path.isfile(folder / name):
-        return None
+def _leads_outside(file: Path) -> bool:
+    """Return True if a file at the top of a release is a link that passes through another place.
 
-    file = (folder / name).resolve()
-    return file if file.is_relative_to(folder.resolve()) else None
+    Where it ends is not enough, since a later build could redirect a link in its cache.
+    """
+
+    def target_of(path: bytes) -> bytes | None:
+        link = os.fsencode(file.parent) + b"/" + path
+        return os.readlink(link) if os.path.islink(link) else None
+
+    return _leaves_release(os.fsencode(file.name), target_of)
 
 
 def _configuration_in(folder: Path) -> bytes:
     """Return the digest of a release's services.toml, or b"" if it has none."""
-    file = _own_file(folder, DEFAULT_FILE)
-    if file is None:
+    file = folder / DEFAULT_FILE
+    if _leads_outside(file) or not os.path.isfile(file):
         return b""
 
     with file.open("rb") as contents:
@@ -518,13 +522,17 @@ def _configuration_in(folder: Path) -> bytes:
 
 def _create_mount_point(folder: Path, name: str) -> None:
     """Create the file in whose place each program sees its variables."""
-    if not os.path.lexists(folder / name):
-        (folder / name).touch(0o600, exist_ok=False)
-    elif _own_file(folder, name) is None:
-        raise Rejected(
-            f"The release's {name} is not a file, but the programs get their variables there. "
-            "Give it another name in the project or the build."
-        )
+    own = folder / name
+    if not os.path.lexists(own):
+        own.touch(0o600, exist_ok=False)
+
+    # Root mounts over the files of the other environments too.
+    for file in folder / ENV_FILE, *folder.glob(f"{ENV_FILE}.*"):
+        if _leads_outside(file) or (file == own and not os.path.isfile(file)):
+            raise Rejected(
+                f"{_shown(os.fsencode(file.name))} is not a file of the release, but the programs "
+                "get their variables there. Give it another name in the project or the build."
+            )
 
 
 def _mount_points(root: Path) -> list[str]:
