@@ -352,6 +352,20 @@ def test_variables_of_a_failed_deploy_are_forgotten(team: Team) -> None:
     assert "wrong-password" not in _stored_text(team.fleet.m1)
 
 
+def test_failure_after_the_last_step_keeps_the_variables_and_the_way_back(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.fleet.registry.unenforced = "A caller has no certificate."
+    for code in "bc":
+        team.write(code)
+        assert not team.deploy("PASSWORD=wrong-password")
+    team.fleet.registry.unenforced = ""
+
+    assert team.deploy(rollback=True)
+
+    assert team.code == {"a"}
+    assert "first-password" in _in_use(team.fleet.m1, "api")
+
+
 def test_machine_that_has_missed_a_change_needs_the_file(team: Team) -> None:
     team.ship("a", env=SECRETS)
     team.write("a", API)
@@ -420,7 +434,7 @@ def test_rollback_ends_well_after_a_kill_at_any_request(
     restore = _saved(fleet, tmp_path_factory.mktemp("saved") / "machines")
 
     outcomes = list[set[str]]()
-    for request in count(1, 3):
+    for request in count(1, 5):
         restore()
         fleet.kill_at = request
         if team.deploy(SECRETS.replace("first", "second"), rollback=is_rollback):
@@ -434,7 +448,7 @@ def test_rollback_ends_well_after_a_kill_at_any_request(
     # A release that is killed before its first change has not begun.
     allowed = [{"b"}] if is_rollback else [{"b"}, {"c"}]
     assert sorted(set(map(frozenset, outcomes)), key=outcomes.index) == allowed
-    assert outcomes[4:] == [allowed[-1]] * len(outcomes[4:])
+    assert outcomes[3:] == [allowed[-1]] * len(outcomes[3:])
 
 
 def _saved(fleet: Fleet, folder: Path) -> Callable[[], None]:

@@ -135,10 +135,7 @@ class RecordWriter:
                 self._write_to_registry()
 
     def complete(self, shipping: Shipping | None) -> None:
-        """Accept the release, which stops all programs on the absent machines.
-
-        This one write also makes a new ``--env-file`` the application's.
-        """
+        """Accept the release, which stops all programs on the absent machines."""
         for name in self.record.programs:
             self._retire(name, self._absent_machines(name))
 
@@ -162,9 +159,15 @@ class RecordWriter:
             unfinished=(),
             releases=releases,
             origin=shipping.origin if shipping else "",
-            variables=shipping.variables if shipping else "",
+            variables=self.record.variables if shipping else "",
         )
         self._write()
+
+    def adopt_variables(self, file_hash: str) -> None:
+        """Make an ``--env-file`` the application's, on all machines at once."""
+        if file_hash != self.record.variables:
+            self.record = replace(self.record, variables=file_hash)
+            self._write()
 
     def end_tokens(self, names: Iterable[str]) -> None:
         """Revoke the tokens of some programs on the absent machines where they are retired."""

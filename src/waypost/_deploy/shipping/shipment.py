@@ -242,8 +242,13 @@ class Shipment:
 
     def _ship(self, files: Selection) -> None:
         name = self._name_release(f"{files.digest} {self._lead.build_hash(self._history.key)}")
-        if self._folder != self._record.current:
-            self._mark_unfinished(return_to=self._record.current)
+        if (self._folder, self._variables_hash) != (self._record.current, self._record.variables):
+            # The current release may be that of a command that failed after it had been accepted.
+            earlier = _still_unfinished(self._record, self._history.unfinished)
+            if earlier and earlier.return_to != earlier.target:
+                self._mark_unfinished(return_to=earlier.return_to)
+            else:
+                self._mark_unfinished(return_to=self._record.current)
 
         lacking = self._machines_without(name)
         if not lacking:
@@ -355,10 +360,7 @@ def rollback_target(record: ApplicationRecord, unfinished: Unfinished | None) ->
     if not record.current:
         raise Rejected(f"No deploy of {record.source} has succeeded. Deploy it without --rollback.")
 
-    # The mark is out of date if other deploys have succeeded without its machine.
-    if unfinished and (
-        unfinished.completed == record.completed or unfinished.target == record.current
-    ):
+    if unfinished := _still_unfinished(record, unfinished):
         return unfinished.return_to or record.current
     if record.deploy > record.completed:
         return record.current
@@ -376,6 +378,13 @@ def kept_releases(record: ApplicationRecord) -> list[str]:
     """Return the folders that stay after a success. A machine also keeps those that it uses."""
     accepted = [release.folder for release in record.releases if release.is_accepted]
     return [*accepted[-_KEPT_RELEASES:], record.current, _previous_release(record)]
+
+
+def _still_unfinished(record: ApplicationRecord, mark: Unfinished | None) -> Unfinished | None:
+    """Return a machine's mark, unless other deploys have succeeded without that machine."""
+    if mark and (mark.completed == record.completed or mark.target == record.current):
+        return mark
+    return None
 
 
 def _previous_release(record: ApplicationRecord) -> str:
