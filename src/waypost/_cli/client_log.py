@@ -13,7 +13,8 @@ def log_warnings(reworded: Callable[[str], str] = str) -> None:
 
     def reword(record: logging.LogRecord) -> bool:
         if record.levelno >= logging.WARNING:
-            record.msg, record.args = reworded(record.getMessage()), None
+            record.msg = reworded(record.getMessage())
+            record.args = None
         return True
 
     has_access_log = bool(os.environ.get(ACCESS_LOG_VARIABLE))

@@ -43,7 +43,7 @@ def test_new_setting_of_the_service_repeats_it(fleet: Fleet) -> None:
         assert started(fleet) == runs
 
 
-def test_it_runs_for_a_new_release_in_which_the_service_stays(fleet: Fleet) -> None:
+def test_job_runs_for_a_new_release_in_which_the_service_stays(fleet: Fleet) -> None:
     text = PURGE + service("web", version="1")
     fleet.install("r1", text)
 
@@ -61,7 +61,7 @@ def test_rejection_of_the_service_does_not_run_it(fleet: Fleet) -> None:
     assert "purge" not in started(fleet)
 
 
-def test_it_does_not_wait_for_the_canary_of_another_service(fleet: Fleet) -> None:
+def test_job_does_not_wait_for_the_canary_of_another_service(fleet: Fleet) -> None:
     text = service("admin") + PURGE + service("web")
     fleet.install("r1", text)
     fleet.release("r2", text, admin="canary")

@@ -136,11 +136,10 @@ class ProgramStates:
 
         running, ended = split_runs(catalog, name)
         minimum = None
-        state: ProgramState
         if not running and is_paused(catalog, "workers" if kind == "worker" else "jobs", name):
             self._grace.update(name, has_fault=False)
             minimum = 0 if kind == "worker" else None
-            state, why = "absent", "It is paused, because it has replicas = 0."
+            state, why = Verdict("absent", "It is paused, because it has replicas = 0.")
         elif kind == "worker":
             minimum = catalog.declarations.workers[name].min_instances
             state, why = self._judge_worker(name, minimum, running, ended)
