@@ -43,7 +43,6 @@ from waypost._protocol.native.commands import (
     ReportCheck,
 )
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._protocol.routing.rollouts import VersionFigures
 from waypost._supervisor.records import Recorder
 from waypost.errors import Invalid, Rejected, Unavailable
 
@@ -526,9 +525,8 @@ async def test_unhealthy_verdict_quotes_the_failing_check(
     [
         ({}, "step 1 of 3.", "running step 1 of 3"),
         ({"step": 1, "hold_left_ms": 600_000}, "step 2 of 3, 600 s left.", "running step 2 of 3"),
-        ({"new": VersionFigures(10, 1)}, "step 1 of 3.", "running step 1 of 3"),
         (
-            {"new": VersionFigures(10, 1), "old": VersionFigures(90, 2)},
+            {"evidence": "1 of its 10 calls failed, against 2 of 90."},
             "step 1 of 3. 1 of its 10 calls failed, against 2 of 90.",
             "running step 1 of 3",
         ),
@@ -549,7 +547,7 @@ async def test_verdict_on_a_canary_describes_its_progress(
     why: str,
     phase: str,
 ) -> None:
-    rollout = replace(await client.rollout("eu/api"), hold_left_ms=0, new=None, old=None)
+    rollout = replace(await client.rollout("eu/api"), hold_left_ms=0, evidence="")
     monkeypatch.setattr(
         waypost.Registry, "rollout", AsyncMock(return_value=replace(rollout, **changes))
     )

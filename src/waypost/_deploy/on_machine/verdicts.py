@@ -107,13 +107,7 @@ def _canary_verdict(rollout: RolloutStatus) -> Verdict:
         position += f", {rollout.hold_left_ms / 1000:.0f} s left"
 
     sentences = [f"{position}."]
-    if rollout.new and rollout.old:
-        sentences.append(
-            f"{rollout.new.errors} of its {rollout.new.requests} calls failed, against "
-            f"{rollout.old.errors} of {rollout.old.requests}."
-        )
-
-    remarks = (rollout.waiting, rollout.why, rollout.warning)
+    remarks = (rollout.evidence, rollout.waiting, rollout.why, rollout.warning)
     sentences += [remark for remark in remarks if remark]
 
     # The deploy prints a line at once when the phase changes, and otherwise only at intervals.
