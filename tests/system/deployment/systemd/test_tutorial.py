@@ -49,11 +49,11 @@ def test_tutorial_rejects_a_release_and_alerts_without_a_failed_call(tmp_path: P
     assert '"machine":"m1","program":"orders","kind":"service","state":"healthy"' in output
     assert '{"cents":900}' in output
     assert "step 3 of 3" in output
-    assert re.search(r"(?m)^prices r2-\w+: accepted", output)
+    assert re.search(r"(?m)^prices \w{12}-\w+: accepted", output)
     assert re.search(r"(?m)^orders 1-\w+: unchanged", output)
-    assert re.search(r"(?m)^prices r3-\w+: rejected", output)
+    assert re.search(r"(?m)^prices \w{12}-\w+: rejected", output)
     assert "The deploy failed with exit code 5." in output
-    assert re.search(r"(?m)m1 prices r3-\w+ \| ZeroDivisionError: division by zero$", output)
+    assert re.search(r"(?m)m1 prices \w{12}-\w+ \| ZeroDivisionError: division by zero$", output)
     assert re.search(r"(?m)m1 customer 1-\w+ \| Responses by status: \{200: \d+\}$", output)
     assert "\nWaypostRolloutRolledBack\n" in output
     assert "fails more often" in output
