@@ -415,7 +415,9 @@ def seal(folder: Path, cache: Path) -> None:
         elif stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode):
             _remove_access_lists(path)
             is_executable = stat.S_ISDIR(status.st_mode) or status.st_mode & 0o111
-            Path(path).chmod(0o755 if is_executable else 0o644)
+            mode = 0o755 if is_executable else 0o644
+            if stat.S_IMODE(status.st_mode) != mode:
+                Path(path).chmod(mode)
         else:
             Path(path).unlink()
 
@@ -449,7 +451,7 @@ def _remove_access_lists(path: str) -> None:
     assert sys.platform == "linux"
     try:
         attributes = os.listxattr(path, follow_symlinks=False)
-    except OSError:  # The file system has none. In any case, chmod masks the rights of a list.
+    except OSError:  # The file system has none. In any case, the mode limits a list's rights.
         return
 
     for name in attributes:
