@@ -30,6 +30,7 @@ calls     the cost of calls by name to a consumer, compared with a fixed address
 traffic   the CPU time of traffic metrics, in a call by name and in a node with 1,000 consumers
 provider  the CPU time of provider reports in a minimal Starlette request under Uvicorn
 hosting   the time, CPU and memory that 'waypost run' adds to three servers
+shipping  the copy of 'waypost deploy --from', compared with rsync (requires root, rsync and sshd)
 
 ``--against COMMIT`` compares this build with another commit. See ``benchmarks/against.py``.
 ``python -m benchmarks.balancing`` simulates the tail latency of the balancing policies.
@@ -73,6 +74,7 @@ NAMES = (
     "traffic",
     "provider",
     "hosting",
+    "shipping",
 )
 
 

@@ -7,7 +7,18 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from benchmarks import capacity, deployed, etcd, failover, hosting, load, overload, quiet, servers
+from benchmarks import (
+    capacity,
+    deployed,
+    etcd,
+    failover,
+    hosting,
+    load,
+    overload,
+    quiet,
+    servers,
+    shipping,
+)
 from benchmarks.against import ROOT, Build
 from benchmarks.balancing.__main__ import p99_ms
 from benchmarks.calls import LIBRARIES, mutual_tls, parts, proxy
@@ -152,6 +163,10 @@ def _hosting(rounds: int) -> Pages:
     return _tables(*hosting.compare(pythons, rounds))
 
 
+def _shipping(rounds: int) -> Pages:
+    return {RESULTS: format_comparison(*shipping.measure(rounds))[0]}
+
+
 def _balancing(rounds: int) -> Pages:
     settings = {"Shared machines": "antagonists, load 0.75", "Unequal": "20 unequal, load 0.7"}
     policies = {"Round robin": "round robin", "Least request": "least request"}
@@ -210,6 +225,7 @@ SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "grpc": (_grpc, 5),
     "mtls": (_mtls, 5),
     "hosting": (_hosting, 3),
+    "shipping": (_shipping, 5),
     "balancing": (_balancing, 3),
     "failover": (_failover, 5),
     "overload": (_overload, 5),
