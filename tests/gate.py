@@ -78,6 +78,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/cli/test_up.py": (
         "test_only_the_named_dependency_may_be_called",
         "test_dependencies_start_first_and_stop_last",
+        "test_job_runs_after_its_service_and_paused_programs_do_not_run",
         "test_failed_start_shows_the_output_and_stops_the_others",
         "test_nothing_survives_a_killed_command",
     ),
@@ -91,6 +92,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/cli/test_apply.py": ("test_diff_predicts_apply_and_a_second_run_writes_nothing",),
     # A deploy with systemd and ssh
     f"{_ON_SYSTEMD}test_two_machines.py": (),
+    f"{_ON_SYSTEMD}test_shipping.py": ("test_project_is_shipped_built_and_deployed",),
     f"{_ON_SYSTEMD}test_upgrade.py": (),
     f"{_ON_SYSTEMD}test_accidents.py": (),
     f"{_ON_SYSTEMD}test_ordinary_server.py": (),

@@ -31,7 +31,7 @@ _ABORT_S: Final = 3
 """How long ``waypost run`` may take to report a kill, which is a connection and one write."""
 _STOP_TIMEOUT: Final = re.compile(r"(?<=\nTimeoutStopSec=)\d+")
 _UNPRIVILEGED_PORT_MIN: Final = 1024
-_RESTRICTIONS: Final = (
+RESTRICTIONS: Final = (
     "NoNewPrivileges=yes",
     "RestrictSUIDSGID=yes",
     "PrivateTmp=yes",
@@ -239,7 +239,7 @@ def _permissions(spec: UnitSpec) -> list[str]:
     if spec.has_data:
         lines += f"StateDirectory={spec.mark.account}", "StateDirectoryMode=0700"
 
-    lines += "LimitNOFILE=65536", *_RESTRICTIONS
+    lines += "LimitNOFILE=65536", *RESTRICTIONS
     if any(port < _UNPRIVILEGED_PORT_MIN for port in spec.mark.ports):
         lines.append("AmbientCapabilities=CAP_NET_BIND_SERVICE")
     return lines

@@ -167,13 +167,18 @@ def _names_in_record(configuration: Configuration) -> dict[str, str]:
     return names
 
 
+def search_path_of(folder: Path | str) -> str:
+    """Return the PATH of a release's programs and of its build."""
+    return f"{folder}/.venv/bin:{_SYSTEM_PATH}:{Path(sys.executable).parent}"
+
+
 def variables_of(
     folder: Path, account: str, program: FileProgram, volume_user: str = ""
 ) -> dict[str, str]:
     """Return the variables of a program's unit, apart from its port and its token."""
     cache = str(units.cache_folder(units.cache_name(account, volume_user)))
     variables = {
-        "PATH": f"{folder}/.venv/bin:{_SYSTEM_PATH}:{Path(sys.executable).parent}",
+        "PATH": search_path_of(folder),
         "USER": volume_user or account,
         "HOME": cache,
         "CACHE_DIRECTORY": cache,

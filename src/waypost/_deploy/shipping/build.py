@@ -51,7 +51,7 @@ _COMPARED_MAX: Final = 2**24
 _NOT_FOUND: Final = 127
 """The shell's exit code for a missing command."""
 _SETTINGS: Final = (
-    *units._RESTRICTIONS,  # pyright: ignore[reportPrivateUsage]
+    *units.RESTRICTIONS,
     "Type=exec",
     "RemainAfterExit=yes",  # Otherwise, a success would look like a unit that somebody has stopped.
     "KillSignal=SIGKILL",  # An unfinished release is deleted, so there is nothing to save.
@@ -223,7 +223,6 @@ class Build:
     def _start_command(self, streams: Path) -> list[str]:
         builder = units.builder_of(self._source)
         cache = _cache_of(self._root, self._source)
-        system = survey._SYSTEM_PATH  # pyright: ignore[reportPrivateUsage]
         settings = (
             *_SETTINGS,
             f"User={builder}",
@@ -234,7 +233,7 @@ class Build:
             f"StandardInput=file:{streams}/input",
             f"StandardOutput=file:{streams}/output",
             f"Environment=HOME={cache}",
-            f"Environment=PATH={self._folder}/.venv/bin:{system}:{Path(sys.executable).parent}",
+            f"Environment=PATH={survey.search_path_of(self._folder)}",
             "Environment=PYTHONUNBUFFERED=1",
             # By default, uv warns that it cannot link to its cache, and downloads a missing Python
             # to the home folder, which no program can read.
