@@ -133,7 +133,7 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
             real_run(*words)
 
     monkeypatch.setattr(systemd_host, "run", run)
-    monkeypatch.setattr(os, "fsync", Mock())  # Thousands of them would take long.
+    monkeypatch.setattr(os, "fsync", os.fstat)  # Thousands of real syncs would take long.
     return recorded
 
 
