@@ -105,6 +105,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/proxy/test_grpc.py": (),
     "system/proxy/test_long_lived.py": (),
     "system/proxy/test_messages.py": (),
+    "system/proxy/test_pages.py": (
+        "test_earlier_tab_stays_on_the_old_version_and_is_not_judged",
+        "test_shared_cache_may_store_only_the_files_of_a_canary",
+    ),
     # A cluster that secures itself
     "system/security/test_on_machines.py": (
         "test_invites_secure_a_cluster_without_leaking_secrets",

@@ -104,7 +104,7 @@ def _print_application(application: ApplicationHealth) -> None:
 def _row_of(placement: PlacementHealth) -> "list[str | Text]":
     count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
     is_crashing = placement.is_crashing and placement.state == "unhealthy"
-    state = "crashing" if is_crashing else placement.state
+    state: str = "crashing" if is_crashing else placement.state
     if placement.is_paused and state == "done":
         state = "paused"
     return [

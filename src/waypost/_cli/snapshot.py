@@ -210,7 +210,7 @@ def restore(
     if restored.updated_applications:
         echo(
             "This machine knows later deploys than the snapshot, and has added them for "
-            f"{', '.join(restored.updated_applications)}. Deploy their current folders again."
+            f"{', '.join(restored.updated_applications)}. Deploy their current releases again."
         )
     if restored.fingerprint:
         echo(f"Clients can connect if their connection string ends in #{restored.fingerprint}.")

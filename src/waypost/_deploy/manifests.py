@@ -263,6 +263,14 @@ def is_listed(path: bytes) -> bool:
     return path != _DEFAULT_FILE and not _IGNORED.search(b"/%b/" % path)
 
 
+def edited_release(folder: str, file: str) -> str:
+    """Return the error message for a shipped release in which a file has changed."""
+    return (
+        f"Somebody has changed {folder}/{file} on the machine. Deploy a changed project, or delete "
+        "that release's folder there, and deploy its files again."
+    )
+
+
 def shipped_stamp(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_size, status.st_mtime_ns, 0
 

@@ -299,6 +299,6 @@ def namespace_change(source: str, old: str, new: str) -> Invalid:
     return Invalid(
         f"{source} is deployed in the namespace {old or '/'}, but this file would put it into "
         f"{new or '/'}. If this is another application, give it another source. To change the "
-        f"namespace, first run 'waypost deploy{option} --remove' with the current folder, which "
-        "keeps the data."
+        f"namespace, first run 'waypost deploy{option} --remove' with the current "
+        "services.toml, which keeps the data."
     )

@@ -29,7 +29,7 @@ def test_restart_of_an_accepted_replica_fails_the_deploy(
 
     assert fleet.output[-2] == (
         "api r2: not healthy. It was killed by signal 11 on m1 after its successful start. "
-        "Deploy a fix, or the previous folder. Log: waypost logs api"
+        "Deploy a fix, or roll back. Log: waypost logs api"
     )
     assert fleet.running["m1"] == ["api r2"]
 

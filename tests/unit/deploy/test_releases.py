@@ -357,8 +357,8 @@ def test_link_out_of_the_release_is_refused(site: Site, links: dict[str, str]) -
     assert site.names == []
 
 
-def test_link_may_dangle_or_loop(site: Site) -> None:
-    files = {**PROJECT, "app/a": Link("../dist/a"), "b": Link("c"), "c": Link("b")}
+def test_link_may_dangle(site: Site) -> None:
+    files = {**PROJECT, "app/a": Link("../dist/a")}
 
     site.ship(FIRST, files)
 

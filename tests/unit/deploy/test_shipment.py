@@ -24,6 +24,7 @@ from waypost._deploy.shipping.build import BuildState
 from waypost._deploy.shipping.receiver import Receiver
 from waypost._deploy.shipping.releases import Releases
 from waypost._deploy.shipping.shipment import BuildFailed, Shipment, read_project
+from waypost._deploy.shipping.variables import Share, StoredShares
 from waypost._protocol.versions import V1
 from waypost.errors import Invalid, Rejected
 
@@ -77,8 +78,8 @@ class Team:
         self.origin = "shop"
         self.builds = list[Mapping[str, str]]()
         self.fails_on = ""
-        self._project = fleet.folder / "project"
-        self._project.mkdir()
+        self.project = fleet.folder / "project"
+        self.project.mkdir()
         self._common = fleet.folder / "releases"
         team = self
 
@@ -123,8 +124,8 @@ class Team:
                 monkeypatch.setattr(owner, name, value)
 
     def write(self, code: str, text: str = API + WEB) -> None:
-        (self._project / "services.toml").write_text(f'source = "shop"\n{text}')
-        (self._project / "code").write_text(code)
+        (self.project / "services.toml").write_text(f'source = "shop"\n{text}')
+        (self.project / "code").write_text(code)
 
     def ship(self, code: str, text: str = API + WEB, env: str | None = None) -> None:
         self.write(code, text)
@@ -135,12 +136,12 @@ class Team:
     ) -> bool:
         fleet = self.fleet
         fleet._forget_latest_deploy()
-        env_file = None if env is None else self._project / "secrets"
+        env_file = None if env is None else self.project / "secrets"
         if env_file:
             env_file.write_text(env or "")
 
         options = DeployOptions(timeout_s=3, holder="ann", **flags)
-        project = read_project(self._project, env_file, "")
+        project = read_project(self.project, env_file, "")
         connections = [_Machine(fleet.hosts[name], self._common) for name in hosts.split()]
         machines = cast("list[Receiver]", connections)
         try:
@@ -276,6 +277,40 @@ def test_other_project_with_the_same_source_is_refused(team: Team) -> None:
     assert team.deploy(is_same_application=True)
 
 
+@pytest.mark.parametrize("source", [".", "/etc", "My Shop"])
+def test_source_that_is_no_plain_name_changes_nothing(team: Team, source: str) -> None:
+    (team.project / "services.toml").write_text(f'source = "{source}"\n{API}')
+
+    with pytest.raises(Invalid, match="source"):
+        team.deploy(SECRETS, is_dry=True)
+
+    assert team.fleet.m1.operations == []
+
+
+@pytest.mark.parametrize("file", ["services.toml", "code"])
+def test_release_that_was_edited_on_a_machine_is_refused(team: Team, file: str) -> None:
+    team.ship("a", env=SECRETS)
+    (edited,) = team.fleet.m2.root.glob(f"releases/shop/*/{file}")
+    edited.write_text(f"{edited.read_text()}# A quick fix\n")
+
+    with pytest.raises(Rejected, match=f"Somebody has changed .*/{file} on the machine"):
+        team.deploy()
+
+
+def test_deleted_release_is_replaced_only_by_a_successful_build(team: Team) -> None:
+    team.ship("a", 'build = "make"\n' + API, SECRETS)
+    (folder,) = team.fleet.m1.root.glob("releases/shop/*")
+    shutil.rmtree(folder)
+    team.fails_on = "m1"
+
+    with pytest.raises(Rejected, match="without --dry-run"):
+        team.deploy(is_dry=True)
+    with pytest.raises(BuildFailed):
+        team.deploy()
+
+    assert not folder.exists()
+
+
 def test_older_cluster_version_is_refused(team: Team) -> None:
     team.fleet.registry.version = V1
     team.write("a")
@@ -329,6 +364,16 @@ def test_file_with_the_secrets_stays_behind_in_later_deploys_too(team: Team) -> 
     team.ship("b")
 
     assert "first-password" not in _stored_text(team.fleet.m2)
+
+
+def test_secrets_of_another_environment_stay_behind(team: Team) -> None:
+    (team.project / "staging-secrets").write_text("PASSWORD=staging-password")
+    state = team.fleet.m1.private.with_name("shop.staging")
+    StoredShares(state).store("abc", Share(paths=("staging-secrets",)))
+
+    team.ship("a", env=SECRETS)
+
+    assert "staging-password" not in _stored_text(team.fleet.m2)
 
 
 def test_variable_that_was_not_sent_never_gets_its_default(team: Team) -> None:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from waypost._application.variables import ENV_FILE, env_file_name
+from waypost._deploy.units import is_shipped
 from waypost.errors import Invalid
 
 _REPLACEABLE: Final = re.compile(r"[\w.-]+(?<!\.php)", re.ASCII)
@@ -50,6 +51,8 @@ def require_own(folder: Path, environment: str) -> None:
 def make_private(folder: Path, environment: str) -> None:
     """Let only their owner read the files of all environments."""
     for file in _files_in(folder):
+        if file.is_symlink() and is_shipped(str(folder)):
+            continue  # Its target is shared with other releases.
         if file.name == env_file_name(environment) or not _has_public_settings(file):
             file.chmod(file.stat().st_mode & 0o700)
 

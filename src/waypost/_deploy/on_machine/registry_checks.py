@@ -38,7 +38,7 @@ def refuse_foreign_names(release: ReleaseFolder, difference: ConfigurationResult
                 f"{place}: The name belongs to {change.owner.name!r}, and two applications "
                 "cannot share a program. Rename it, or give this file a namespace. To move it "
                 "here, first deploy that application without its table, or end it with "
-                "'waypost deploy --remove FOLDER'. If that file is only applied, run "
+                "'waypost deploy --remove'. If that file is only applied, run "
                 f"'{apply_command_line(release)} --take-over'."
             )
 

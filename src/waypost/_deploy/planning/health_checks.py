@@ -84,7 +84,7 @@ class HealthChecks:
 
             if crash := self._crash_of(step):
                 have_stayed_up = False
-                self._report_unhealthy(step, f"{crash} Deploy a fix, or the previous folder.")
+                self._report_unhealthy(step, f"{crash} Deploy a fix, or roll back.")
         return have_stayed_up
 
     def _crash_of(self, step: Step) -> str:

@@ -397,7 +397,7 @@ class _Planner:
         if self._attempt.is_changed and not batches and not step.spec.version:
             self.warnings.append(
                 f"The files have changed since {step.name} succeeded, and it does not run again. "
-                "If it must, put the release into a new folder."
+                "If it must, deploy a new release."
             )
         return step._replace(versions=versions, batches=batches, leaving=leaving, job_key=key)
 

@@ -14,10 +14,11 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._deploy.manifests import Comparison
+from waypost._deploy.manifests import Comparison, edited_release
 from waypost._deploy.messages import Survey
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.record_limits import bounded
+from waypost._deploy.units import is_shipped
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     RecordedRelease,
@@ -227,6 +228,8 @@ def _comparisons_with(revision: int, surveys: Mapping[str, Survey]) -> dict[str,
 
 def _refuse_changed_files(folder: str, comparisons: Mapping[str, Comparison]) -> None:
     for machine, comparison in comparisons.items():
+        if comparison.changed_file and is_shipped(folder):
+            raise Rejected(f"{machine}: {edited_release(folder, comparison.changed_file)}")
         if comparison.changed_file:
             raise Rejected(
                 f"{machine}: {folder}/{comparison.changed_file} has changed since this folder was "

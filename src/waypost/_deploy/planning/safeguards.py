@@ -100,7 +100,7 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
     if others:
         raise Rejected(
             f"Some programs already run from {listed(others)}, and this deploy would roll them "
-            "back. First deploy one of the folders without --restart."
+            "back. First finish that deploy or roll it back, without --restart."
         )
 
 

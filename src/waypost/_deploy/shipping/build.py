@@ -415,6 +415,9 @@ def seal(folder: Path, cache: Path) -> None:
             _remove_access_lists(path)
             is_executable = stat.S_ISDIR(status.st_mode) or status.st_mode & 0o111
             mode = 0o755 if is_executable else 0o644
+            is_env_file = path.startswith(f"{folder}/{ENV_FILE}.") and Path(path).parent == folder
+            if is_env_file and not is_executable and not status.st_mode & stat.S_IROTH:
+                mode = 0o600  # Programs would otherwise see it as a framework's public settings.
             if stat.S_IMODE(status.st_mode) != mode:
                 Path(path).chmod(mode)
         else:

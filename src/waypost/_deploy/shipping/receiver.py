@@ -1,6 +1,7 @@
 """The requests that a deploy with ``--from`` adds to those of a ``Machine``. They run as root."""
 
 import asyncio
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -34,6 +35,8 @@ from waypost._server.transport.operator_socket import find_operator_connection_s
 from waypost._user_files import read_user_file
 from waypost.errors import Denied, Invalid, Rejected, Unauthenticated
 
+_SOURCE: Final = re.compile(r"[a-z][a-z0-9_-]*(\.[a-z0-9_-]+)?")
+"""Matches the name of an application and its environment. Root makes it a part of paths."""
 _PASS_FILE: Final = "Pass the application's variables with --env-file."
 
 
@@ -71,6 +74,12 @@ class Receiver(Machine):
     def open_application(self, source: str) -> str:
         """Choose the application, and return the machine's name. Nothing is changed."""
         systemd_host.require_systemd()
+        if not _SOURCE.fullmatch(source):
+            raise Invalid(
+                f"The source {source!r} cannot name users and folders. Use lowercase letters, "
+                "digits and hyphens, and begin with a letter."
+            )
+
         directory = self._root / releases_folder(source).relative_to("/")
         if directory.resolve() != directory:  # A unit's path shows that its release is shipped.
             raise Rejected(f"{directory} leads through a link. Use a mount for another disk.")
@@ -111,9 +120,15 @@ class Receiver(Machine):
             file.unlink()
             sync_to_disk(file.parent)
 
-    def env_paths(self, in_force: str) -> tuple[str, ...]:
-        """Return the ``paths`` of the ``--env-file`` that has a hash."""
-        return (self._shares.read(in_force) or Share()).paths
+    def env_paths(self) -> list[str]:
+        """Return where the project has had an ``--env-file``, for any of its environments."""
+        application, _, _ = self._source.partition(".")
+        parent = self._state.directory.parent
+
+        paths = list[str]()
+        for directory in parent / application, *parent.glob(f"{application}.*"):
+            paths += StoredShares(directory).paths()
+        return paths
 
     def file_of(self, folder: str) -> str:
         """Return the services.toml of a release on this machine."""

@@ -20,7 +20,7 @@ import shutil
 import stat
 import zlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -34,7 +34,7 @@ from waypost._deploy import manifests, units
 from waypost._deploy import systemd_host as host
 from waypost._deploy.manifests import Entry, Tree
 from waypost._deploy.on_machine.unit_files import UnitFiles
-from waypost._deploy.shipping.selection import File
+from waypost._deploy.shipping.selection import File, end_of_link
 from waypost._deploy.state import MachineState
 from waypost._os.terminal import visible
 from waypost._protocol.native.applications import environment_of
@@ -47,8 +47,6 @@ _MODES: Final = {"file": stat.S_IFREG | 0o644, "executable": stat.S_IFREG | 0o75
 _SPECIAL_NAMES: Final = frozenset((b"", b".", b".."))
 _TARGET_BYTES_MAX: Final = 4095
 """The longest target of a link on Linux."""
-_LINKS_MAX: Final = 40
-"""The number of links after which Linux gives up on a path."""
 _WORKING_DIRECTORY: Final = re.compile(r"^WorkingDirectory=(.+)$", re.MULTILINE)
 _ESCAPE: Final = re.compile(rb"\\([0-7]{3})")
 """Matches a space or another special character in the table of mounts."""
@@ -58,6 +56,8 @@ class _Claim(msgspec.Struct, frozen=True):
     commit: str
     has_build: bool
     is_complete: bool = False
+    configuration: bytes = b""
+    """The digest of services.toml, which no manifest lists."""
 
 
 class Releases:
@@ -70,6 +70,8 @@ class Releases:
         self._claims = self._state.directory / "releases"
         self._directory = root / units.releases_folder(source).relative_to("/")
         self._copy: _Copy | None = None
+        self._new_name = ""
+        """The release that ``begin`` has created, until it is complete."""
 
     def folder_of(self, name: str) -> str:
         return str(self._folder(name))
@@ -78,6 +80,21 @@ class Releases:
         """Return True if a release can be deployed."""
         claim = self._claim(name)
         return bool(claim and claim.is_complete) and not manifests.is_deleted(self._folder(name))
+
+    def holds(self, name: str) -> bool:
+        """Return True if a release is complete, or raise ``Rejected`` if its file was edited."""
+        claim = self._claim(name)
+        if claim is None or not self.is_complete(name):
+            return False
+
+        folder = self._folder(name)
+        if claim.configuration != _configuration_in(folder):
+            raise Rejected(manifests.edited_release(str(folder), DEFAULT_FILE))
+        return True
+
+    def is_in_use(self, name: str) -> bool:
+        used = *self._working_directories(), *_mount_points(self._root)
+        return _contains_any(self._real_folder(name), used)
 
     def commit_of(self, name: str) -> str:
         """Return the description of a release's commit, or "" if it has none."""
@@ -100,6 +117,7 @@ class Releases:
             if self._claim(name):  # Programs may still use the remains of a deleted folder.
                 self._delete(name)
 
+            self._new_name = name
             self._create_directories()
             self._store_claim(name, _Claim(commit, has_build=will_build))
             _create_directory(os.fsencode(folder))
@@ -140,8 +158,12 @@ class Releases:
             _create_mount_point(folder, env_file_name(environment_of(self._source)))
             self._state.manifests.store_shipped(folder, copy.entries, is_built=claim.has_build)
             host.run("sync", "--file-system", str(folder))
-            self._store_claim(name, msgspec.structs.replace(claim, is_complete=True))
+            self._store_claim(
+                name,
+                msgspec.structs.replace(claim, is_complete=True, configuration=copy.configuration),
+            )
         self._copy = None
+        self._new_name = ""
 
     def _create_directories(self) -> None:
         for directory in self._state.directory.parent, self._state.directory, self._claims:
@@ -189,7 +211,9 @@ class Releases:
     def discard(self, name: str) -> None:
         """Delete a release that Waypost has created, unless it is in use."""
         self._copy = None
-        if self._claim(name):
+        if self._claim(name) and name == self._new_name:
+            self._delete(name)  # The units of a deleted release must not start from a failed build.
+        elif self._claim(name):
             self._delete_unused([name])
 
     def prune(self, kept: list[str]) -> list[str]:
@@ -201,8 +225,7 @@ class Releases:
     def _delete_unused(self, names: Iterable[str]) -> list[str]:
         deleted = list[str]()
         for name in names:
-            used = *self._working_directories(), *_mount_points(self._root)
-            if not _contains_any(self._real_folder(name), used):
+            if not self.is_in_use(name):
                 self._delete(name)
                 deleted.append(name)
         return deleted
@@ -325,7 +348,7 @@ class _Copy:
             raise changed_error(self._awaited[0].path)
 
         for path, target in self._targets.items():
-            if b"\0" in target or _leaves_release(path, self._targets.get):
+            if b"\0" in target or end_of_link(path, self._targets.get) is None:
                 raise Invalid(
                     f"The link {_shown(path)} leads out of the release. Remove it, or make it a "
                     "relative link to a file of the project."
@@ -463,28 +486,6 @@ def _is_untouched(file: File, entry: Entry, status: os.stat_result) -> bool:
     return has_contents and status.st_mode == _MODES[file.kind] and status.st_uid == os.geteuid()
 
 
-def _leaves_release(link: bytes, target_of: Callable[[bytes], bytes | None]) -> bool:
-    """Resolve a link as Linux does, since ".." after another link is not what it seems."""
-    here = list[bytes]()
-    waiting = deque(link.split(b"/"))
-    links = 0
-
-    while waiting and links <= _LINKS_MAX:
-        name = waiting.popleft()
-        if name == b"..":
-            if not here:
-                return True
-            here.pop()
-        elif target := target_of(b"/".join((*here, name))):
-            if target.startswith(b"/"):
-                return True
-            waiting.extendleft(reversed(target.split(b"/")))
-            links += 1
-        elif name not in _SPECIAL_NAMES:
-            here.append(name)
-    return False
-
-
 def _decompressed(data: bytes) -> bytes:
     try:
         return zlib.decompressobj().decompress(data, DATA_BYTES_MAX)
@@ -507,7 +508,7 @@ def _leads_outside(file: Path) -> bool:
         link = os.fsencode(file.parent) + b"/" + path
         return os.readlink(link) if os.path.islink(link) else None
 
-    return _leaves_release(os.fsencode(file.name), target_of)
+    return end_of_link(os.fsencode(file.name), target_of) is None
 
 
 def _configuration_in(folder: Path) -> bytes:

@@ -19,6 +19,7 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from waypost._application.files import DEFAULT_FILE
+from waypost._deploy.manifests import LINK_PREFIX
 from waypost._deploy.shipping import git
 from waypost._deploy.shipping.git import origin_of
 from waypost._os.terminal import visible
@@ -364,7 +365,7 @@ class _Selector:
             self._files[path] = File(path, kind, digest, size)
         elif stat.S_ISLNK(mode):
             target = self._targets[path] = os.readlink(self._root + path)  # noqa: PTH115
-            digest = hashlib.sha256(b"link to " + target).digest()
+            digest = hashlib.sha256(LINK_PREFIX + target).digest()
             self._files[path] = File(path, "link", digest, len(target))
         else:
             return False
@@ -401,7 +402,7 @@ class _Selector:
         """
         for path, target in sorted(self._targets.items()):
             problem = f"The link {_shown(path)} -> {_shown(target)}"
-            end = _end_of(path, self._targets)
+            end = end_of_link(path, self._targets.get)
             if end is None:
                 raise Invalid(
                     f"{problem} is absolute, leads out of the project or makes a loop, so it would "
@@ -452,8 +453,8 @@ def _inodes_of(env_file: Path) -> set[tuple[int, int]]:
     return {(status.st_dev, status.st_ino) for status in statuses}
 
 
-def _end_of(link: bytes, targets: dict[bytes, bytes]) -> bytes | None:
-    """Follow a link as a machine would, where only the links in ``targets`` exist.
+def end_of_link(link: bytes, target_of: Callable[[bytes], bytes | None]) -> bytes | None:
+    """Follow a link as a machine would, since ".." after another link is not what it seems.
 
     Returns:
         The path with "/" after each part, or None if the way leaves the release or has no end.
@@ -468,7 +469,7 @@ def _end_of(link: bytes, targets: dict[bytes, bytes]) -> bytes | None:
                 return None
             reached.pop()
         elif part not in (b"", b"."):
-            target = targets.get(b"/".join((*reached, part)))
+            target = target_of(b"/".join((*reached, part)))
             if target is None:
                 reached.append(part)
                 continue

@@ -7,6 +7,7 @@ the machines have, and take only the application's name from the project.
 import hashlib
 import queue
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -20,6 +21,7 @@ from waypost._application.files import DEFAULT_FILE, Configuration, configuratio
 from waypost._application.variables import Environment
 from waypost._deploy import units
 from waypost._deploy.connection import in_background
+from waypost._deploy.messages import PROGRESS_S
 from waypost._deploy.on_machine.survey import require_application
 from waypost._deploy.planning import safeguards
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
@@ -112,7 +114,7 @@ class Shipment:
 
         self._variables_hash = self._record.variables
         """The hash of the ``--env-file`` that is in force once this deploy has succeeded."""
-        self._env_paths = _env_paths(project, self._lead.env_paths(self._record.variables))
+        self._env_paths = _env_paths(project, self._lead.env_paths())
         self._folder = ""
         self._discarded = list[Receiver]()
         """The machines that delete the release at the end, because no deploy will use it."""
@@ -255,6 +257,14 @@ class Shipment:
             self._reporter.note(f"The machines already have this release, {name}.")
             return
 
+        if self._options.is_dry:
+            for machine_name, machine in lacking.items():
+                if machine.releases.is_in_use(name):
+                    raise Rejected(
+                        f"{machine_name}: {self._folder} is in use, but somebody has deleted files "
+                        "in it. Deploy without --dry-run to replace it."
+                    )
+
         will_build = bool(self._project.configuration.release.build)
         sent = self._copy(lacking, name, files, will_build=will_build)
         self._reporter.note(
@@ -271,7 +281,11 @@ class Shipment:
 
         if will_build:
             self._build(lacking)
-        _on_each(lacking, lambda _, machine: machine.releases.complete(name))
+        _on_each(
+            lacking,
+            lambda _, machine: machine.releases.complete(name),
+            lambda: self._reporter.progress("Writing the release to disk."),
+        )
         self._discarded = []
 
     def _name_release(self, identity: str) -> str:
@@ -283,7 +297,7 @@ class Shipment:
 
     def _machines_without(self, release: str) -> dict[str, Receiver]:
         machines = self._machines.items()
-        return {name: each for name, each in machines if not each.releases.is_complete(release)}
+        return {name: each for name, each in machines if not each.releases.holds(release)}
 
     def _copy(
         self, machines: dict[str, Receiver], release: str, files: Selection, *, will_build: bool
@@ -305,9 +319,19 @@ class Shipment:
         for machine in machines.values():
             machine.start_build(self._folder)
 
+        def show_wait() -> None:
+            self._reporter.progress(f"Still building on {listed(running)}.")
+
         running = dict(machines)
+        shown_s = time.monotonic()
         while running:
-            states = _on_each(running, lambda _, machine: machine.poll_build())
+            states = _on_each(running, lambda _, machine: machine.poll_build(), show_wait)
+            if any(state.lines for state in states):
+                shown_s = time.monotonic()
+            elif time.monotonic() >= shown_s + PROGRESS_S:
+                shown_s = time.monotonic()
+                show_wait()
+
             for name, state in zip(list(running), states, strict=True):
                 for line in state.lines:
                     self._progress_of(name, line)
@@ -334,7 +358,11 @@ class Shipment:
             _on_each(machines, lambda _, machine: machine.remove_shipped())
         elif has_succeeded:
             kept = kept_releases(record)
-            deleted = _on_each(machines, lambda _, machine: machine.releases.prune(kept))
+            deleted = _on_each(
+                machines,
+                lambda _, machine: machine.releases.prune(kept),
+                lambda: self._reporter.progress("Deleting old releases."),
+            )
             if names := listed(PurePosixPath(path).name for paths in deleted for path in paths):
                 self._reporter.note(f"Deleted old releases: {names}")
 
@@ -409,7 +437,11 @@ def _record_in(history: History, source: str) -> ApplicationRecord:
     return history.copy if is_foreign else repaired(stored, [history.copy])
 
 
-def _on_each(machines: dict[str, Receiver], work: Callable[[str, Receiver], _T]) -> list[_T]:
+def _on_each(
+    machines: dict[str, Receiver],
+    work: Callable[[str, Receiver], _T],
+    show_wait: Callable[[], None] = lambda: None,
+) -> list[_T]:
     """Work on some machines at once, and return the results, or raise the first machine's error.
 
     An executor would make Ctrl-C wait for its threads, which end only with their connections.
@@ -425,8 +457,16 @@ def _on_each(machines: dict[str, Receiver], work: Callable[[str, Receiver], _T])
     for name, outcome in outcomes.items():
         in_background(run, name, outcome)
 
+    received = list[tuple[_T] | Exception]()
+    for outcome in outcomes.values():
+        while True:
+            with suppress(queue.Empty):
+                received.append(outcome.get(timeout=PROGRESS_S))
+                break
+            show_wait()
+
     results = list[_T]()
-    for result in [outcome.get() for outcome in outcomes.values()]:
+    for result in received:
         if isinstance(result, Exception):
             raise result
         results += result

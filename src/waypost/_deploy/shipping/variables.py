@@ -96,6 +96,11 @@ class StoredShares:
         file = self._directory / f"{file_hash}.json"
         return msgspec.json.decode(file.read_bytes(), type=Share) if file.exists() else None
 
+    def paths(self) -> list[str]:
+        """Return the ``paths`` of all shares."""
+        shares = [self.read(file.stem) for file in self._directory.glob("*.json")]
+        return [path for share in shares if share for path in share.paths]
+
     def store(self, file_hash: str, share: Share) -> None:
         """Add to the share of a file. The release that runs may need other parts of that file."""
         stored = self.read(file_hash) or Share()

@@ -234,7 +234,7 @@ def _refusal_of_deployed(catalog: Catalog, key: EntryKey) -> Refused | None:
         if program.service == name and program.machines:
             message = (
                 f"{source_name!r} still runs this program. First deploy {source_name!r} without "
-                "it, or end that application with 'waypost deploy --remove FOLDER'."
+                "it, or end that application with 'waypost deploy --remove'."
             )
             return _refused(key, Refused(Rejected.code, message))
     return None

@@ -42,7 +42,8 @@ _MESSAGES: Final = {
     ),
     "ReplicaUnrecorded": (
         "The application {application} runs replicas on {places} that are not in its record, as "
-        "after a restore. Deploy the current folder again. If a copy of that machine runs, stop it."
+        "after a restore. Deploy the current release again. If a copy of that machine runs, stop "
+        "it."
     ),
 }
 
