@@ -104,8 +104,8 @@ def test_rollback_that_fails_its_calls_keeps_the_old_replicas_and_can_be_repeate
     assert fleet.elapsed_s <= REPORT_S
     assert (
         "api r1: failed. 20 of its 20 calls failed with a server error, against 0 of 30 on the old "
-        "replicas. If a secret has changed, deploy again with its current value in --env-file, or "
-        "in the release's .env. To go on anyway, add --now."
+        "replicas. If a secret has changed, deploy again with its current value in .env. "
+        "To go on anyway, add --now."
     ) in fleet.output
 
     caller.fails = lambda _: False

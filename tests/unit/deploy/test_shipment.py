@@ -384,6 +384,16 @@ def test_variable_that_was_not_sent_never_gets_its_default(team: Team) -> None:
         team.deploy()
 
 
+def test_job_that_will_not_see_a_new_password_is_named(team: Team) -> None:
+    text = API + job("user", version="1", **{"env.P": "$PASSWORD"}) + job("seed", version="1")
+    team.ship("a", text, SECRETS)
+
+    team.ship("a", text, SECRETS.replace("first", "second"))
+
+    (warning,) = [line for line in team.fleet.output if line.startswith("Warning")]
+    assert "user has already run for its version 1" in warning
+
+
 def test_variables_of_a_failed_deploy_are_forgotten(team: Team) -> None:
     team.ship("a", env=SECRETS)
     team.write("b")

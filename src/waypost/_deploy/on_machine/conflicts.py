@@ -57,11 +57,15 @@ def _require_free_port(
     program = release.programs[name]
     owner = next((mark for _, mark in files.all_marks() if port in mark.ports), None)
     if owner is not None and program_checks.is_in_use(port):
+        # The port of an upstream is a key, which cannot be a variable.
+        keys = [own for own, _ in program_checks.fixed_ports(program)]
+        fix = f"Give {name} other machines or another port. A variable lets either differ"
+        if any(own.startswith("upstreams.") for own in keys):
+            fix = f"Give {name} other machines. A variable lets them differ"
         raise program.invalid(
             key,
             f"The port {port} belongs to {owner.program} of the application {owner.source}. "
-            f"Give {name} other machines or another port. A variable lets either differ "
-            "between environments.",
+            f"{fix} between environments.",
         )
 
     program_checks.require_free(program, key, port)

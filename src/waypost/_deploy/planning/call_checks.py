@@ -207,10 +207,8 @@ class CallChecks:
         return watch
 
     def _advice(self) -> str:
-        return (
-            "If a secret has changed, deploy again with its current value in --env-file, or in "
-            f"the release's {self._context.fleet.env_file}."
-        )
+        place = self._context.fleet.env_file
+        return f"If a secret has changed, deploy again with its current value in {place}."
 
 
 def _compare(

@@ -167,6 +167,9 @@ class Deploy:
             self._reporter.warning(warning)
 
         record = self._plan.record
+        if self._shipping and record.variables not in ("", self._shipping.variables):
+            self._warn_of_skipped_jobs()
+
         if stored.id not in ("", record.id):
             self._reporter.note("The registry has another cluster's record, which is replaced.")
         elif record.deploy > stored.deploy:
@@ -177,6 +180,19 @@ class Deploy:
             self._reporter.note(
                 "This is an earlier release, so the callers switch first, without a canary."
             )
+
+    def _warn_of_skipped_jobs(self) -> None:
+        """Name the jobs that will not act on new variables, such as one that sets a password."""
+        for step in self._plan.steps:
+            if not (step.runs_once and step.spec and step.spec.version) or step.batches:
+                continue
+
+            if set(step.versions.values()) != {old.version for old in step.old.values()}:
+                self._reporter.warning(
+                    f"{step.name} has already run for its version {step.spec.version}, so it does "
+                    "not run with the new variables. If it must, give it a version that it has "
+                    "never had."
+                )
 
     # The steps
 

@@ -18,7 +18,6 @@ from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._deploy import systemd_host
 from waypost._deploy.on_machine import registry
 from waypost._deploy.on_machine.machine import TOKEN_FILE, VERSION_KEY_PURPOSE, Machine
-from waypost._deploy.on_machine.survey import read_release
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.shipping import build
 from waypost._deploy.shipping.build import Build, BuildState
@@ -184,10 +183,9 @@ class Receiver(Machine):
         build.end_leftover(self._root, self._source)
         build.ensure_builder(self._source)
 
-    def check_unbuilt(self, folder: str) -> None:
-        """Check a release before its build, which may be long. ``open_release`` then allows it."""
+    def await_build(self) -> None:
+        """Let ``open_release`` accept a release that lacks the results of its build."""
         self._set_built(is_built=False)
-        read_release(folder, self._name, environment_of(self._source), shipped=self._shipped)
 
     def start_build(self, folder: str) -> None:
         keys = self._configuration.release

@@ -25,7 +25,7 @@ from waypost._deploy.messages import PROGRESS_S
 from waypost._deploy.on_machine.survey import require_application
 from waypost._deploy.planning import safeguards
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
-from waypost._deploy.planning.fleet import lead_without_node, locked
+from waypost._deploy.planning.fleet import lead_without_node, locked, survey_fleet
 from waypost._deploy.planning.plan import listed
 from waypost._deploy.planning.record import Shipping, repaired
 from waypost._deploy.planning.reporting import Reporter
@@ -273,13 +273,16 @@ class Shipment:
 
         if will_build:
             for machine in lacking.values():
-                machine.check_unbuilt(self._folder)
+                machine.await_build()
         if self._options.is_dry:
             if will_build:
                 self._reporter.note("A dry run does not build, so it cannot check the result.")
             return
 
         if will_build:
+            # A build may be long, so find the machines' objections first.
+            machines = list(self._machines.values())
+            survey_fleet(machines, self._folder, None, self._options.environment)
             self._build(lacking)
         _on_each(
             lacking,
