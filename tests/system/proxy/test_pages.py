@@ -61,6 +61,11 @@ class Site:
             return 200, cached
         if path in ("/", f"/{version}/") or path.startswith("/spa/"):
             return 200, [HTML, (b"set-cookie", b"session=1"), *cached]
+        if path == f"/act/{version}":
+            return 200, []
+        if path.startswith("/next/"):
+            is_known = path == f"/next/{version}"
+            return (200, []) if is_known else (404, [(b"x-nextjs-action-not-found", b"1")])
         if path.startswith("/given/"):
             return int(path.split("/")[2]), self.given_headers
         if path == "/moved":
@@ -401,6 +406,49 @@ async def test_earlier_tab_is_recognized_by_the_requests_of_new_pages(site: Site
 
     assert await site.from_earlier_tab(FETCH) == {"v1"}
     assert await site.from_earlier_tab({}) == {"v1", "v2"}
+
+
+@pytest.mark.parametrize(("method", "path"), [("GET", "/act/v1"), ("POST", "/next/v1")])
+async def test_old_tab_with_the_cookie_of_the_canary_is_served_if_nothing_ran(
+    site: Site, method: str, path: str
+) -> None:
+    await site.start_canary("v2")
+    await site.load("v2")
+
+    response = await site.browser.request(method, path, headers=FETCH)
+    assert (response.status_code, response.text) == (200, "v1")
+    assert ("failure", "404") not in await site.reported()
+
+    await site.browser.request(method, path.replace("v1", "v3"), headers=FETCH)
+    assert (await site.reported())["failure", "404"] == 1
+
+
+@pytest.mark.parametrize("destination", ["document", "empty"], ids=["form", "fetch"])
+async def test_post_runs_once_and_then_goes_to_the_version_that_has_it(
+    site: Site, destination: str
+) -> None:
+    headers = FETCH | {"sec-fetch-dest": destination}
+    await site.start_canary("v2")
+    await site.load("v1")
+    await site.browser.post("/act/v1", headers=headers)
+    await site.load("v2")
+    site_calls = len(site.received)
+
+    paths = ["/act/v1", "/act/v1", "/act/v2", "/given/405", "/given/410", "/given/410"]
+    statuses = [(await site.browser.post(path, headers=headers)).status_code for path in paths]
+
+    assert statuses == [404, 200, 200, 405, 410, 410]
+    assert [version for version, _ in site.received[site_calls:]] == ["v2", "v1", *["v2"] * 4]
+    assert "failure" not in {role for role, _ in await site.reported()}
+
+
+async def test_lost_route_of_an_api_counts_as_a_call(site: Site) -> None:
+    await site.start_canary("v2")
+    headers = FETCH | {"referer": "http://shop/cart"}
+
+    statuses = [(await site.browser.get("/act/v1", headers=headers)).status_code for _ in range(8)]
+
+    assert (await site.reported())["", "404"] == statuses.count(404) > 0
 
 
 async def test_shared_cache_may_store_only_the_files_of_a_canary(site: Site) -> None:

@@ -1,7 +1,8 @@
-"""Asks another version of a service for a file that one version lacks.
+"""Asks another version of a service for a file or a route that one version lacks.
 
 Two versions of a web site normally have different scripts, styles and images. While both get calls,
-a browser may request a file from the version that does not have it. See ``pages``.
+a browser may request a file from the version that does not have it. The same goes for the URLs of
+a page's data and forms. See ``pages``.
 """
 
 from msgspec.structs import replace
@@ -30,8 +31,10 @@ def after_page_response(
     assert response is not None
     page.mark(response, started.instance.version)
 
-    if not page.is_lacking(response) or not call.can_resend:
+    if not page.is_lacking(response):
         return call.after_response(started, attempt)
+    if not call.can_resend or not page.may_ask_another(response):
+        return call.after_response(_outside_page_load(started), attempt)
 
     first_miss = page.started_without_file
     if first_miss is None:
@@ -55,13 +58,18 @@ def _pick_other_version(
     return None
 
 
+def _outside_page_load(started: StartedCall) -> StartedCall:
+    """Return a record that replaces an answered attempt's, and counts for no page load."""
+    started.service.traffic.note_response(started)
+    return replace(started, page_part=NO_PAGE_LOAD)
+
+
 def _end_outside_page_load(call: BalancedCall[Attempt], started: StartedCall, code: int) -> None:
     """End an attempt whose version lacks a file, without counting it for a page load.
 
     Versions normally differ in their files, so a rollout must not hold this against one.
     """
-    started.service.traffic.note_response(started)
-    without_page = replace(started, page_part=NO_PAGE_LOAD)
+    without_page = _outside_page_load(started)
 
     status = status_of_http(code)  # This is "" if the code means success.
     outcome: Outcome = "client_error" if status else "success"

@@ -12,6 +12,9 @@ such as an admin page. The evidence must concern the request's own page. From th
    that strips a prefix makes an API's admin page look like that too, so each page load vouches for
    only a few requests.
 
+A request with the cookie may also come from another version's page, because all tabs of a browser
+share one cookie. The proxy therefore remembers which version has accepted or lacked a form's URL.
+
 The proxy learns only while several versions get calls, so that other calls pay nothing for it.
 """
 
@@ -30,6 +33,7 @@ _VOUCHED_MAX: Final = 10 * _REQUESTS_PER_PAGE
 _SECTIONS_MAX: Final = 256
 """The number of sections that are remembered. Clients can invent any number of them."""
 _SECTION_BYTES_MAX: Final = 64
+_ACTIONS_MAX: Final = 4_096
 
 
 class OwnPages:
@@ -42,6 +46,8 @@ class OwnPages:
         """The sections to which those pages make requests."""
         self._has_home_page = False
         self._vouched = 0
+        self._has_action: dict[tuple[str, int], bool] = {}
+        """Whether a version has accepted or lacked an action the last time, the latest last."""
 
     def note_page(self, request: Request) -> None:
         """Record that the service has responded to a request with a page."""
@@ -61,10 +67,25 @@ class OwnPages:
         """Record a request that has the cookie of one of the service's pages."""
         _remember(self._requested, _section_of(request.target))
 
+    def note_action(self, request: Request, version: str, *, exists: bool) -> None:
+        """Record that a version has accepted or lacked a request that must not be repeated."""
+        key = version, _action_of(request)
+        self._has_action.pop(key, None)
+        self._has_action[key] = exists
+        if len(self._has_action) > _ACTIONS_MAX:
+            del self._has_action[next(iter(self._has_action))]
+
+    def version_for_action(self, request: Request, usual: str, versions: frozenset[str]) -> str:
+        """Return ``usual``, unless it has lacked such a request and another has accepted one."""
+        action = _action_of(request)
+        if self._has_action.get((usual, action), True):
+            return usual
+        return next((other for other in versions if self._has_action.get((other, action))), usual)
+
     def claim(self, request: Request) -> bool:
         """Return True if a request without the cookie comes from one of the service's pages."""
         fields = request.by_name
-        if not _is_same_origin(request):
+        if not is_same_origin(request):
             return False
         if not _FRAMEWORK_HEADERS.isdisjoint(fields):
             return True
@@ -83,7 +104,7 @@ class OwnPages:
         return False
 
 
-def _is_same_origin(request: Request) -> bool:
+def is_same_origin(request: Request) -> bool:
     """Return True if a browser has sent a request to the origin of the page that makes it."""
     fields = request.by_name
     if (site := fields.get(b"sec-fetch-site")) is not None:
@@ -102,6 +123,11 @@ def _is_same_origin(request: Request) -> bool:
     forwarded = fields.get(b"x-forwarded-host", b"").partition(b",")[0]
     host = (forwarded or request.authority or b"").strip().lower()
     return host in (page_host, page_host.rpartition(b":")[0] or page_host)  # nginx drops the port.
+
+
+def _action_of(request: Request) -> int:
+    """Identify an action by a hash, because a URL may be long. Next.js names it in a header."""
+    return hash((request.method, request.target, request.by_name.get(b"next-action")))
 
 
 def _path_of(url: bytes) -> bytes:

@@ -13,6 +13,9 @@ A *page load* is the request for a page, together with the requests that the pag
 5. A page from before the release or from a cache has no cookie. Its requests go to the old version,
    and a rollout does not count them. See ``own_pages``.
 6. A cache would keep a canary's responses after its rejection, so it may store only the files.
+7. All tabs share the cookie, so a request may follow it to a version that lacks its page's URLs.
+   That is no fault of the version. Another version is asked if that runs nothing twice. Otherwise,
+   later requests of that kind go to a version that has accepted one.
 
 The *purpose* of a request decides how it is treated. A *dependent page* is one that belongs to the
 page that has requested it, such as a frame or the result of a form.
@@ -34,7 +37,7 @@ from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._net.http.stream import Request, Response
 from waypost._protocol.calls.call_target import PAGE_HEADER
 from waypost._protocol.reports.page_loads import PagePart
-from waypost._proxy.outbound.own_pages import OwnPages
+from waypost._proxy.outbound.own_pages import OwnPages, is_same_origin
 from waypost._proxy.outbound.page_cookies import (
     Load,
     cookie_names,
@@ -62,6 +65,10 @@ A login takes about half as many. Browsers give up after 20, so the same navigat
 a version that works.
 """
 _REDIRECTS: Final = 301, 302, 303, 307, 308
+_NO_ROUTE: Final = 404, 405, 410
+_SAFE_METHODS: Final = b"GET", b"HEAD"
+_UNKNOWN_ACTION: Final = b"x-nextjs-action-not-found"
+"""Proves that no action has run. A 404 does not, because an action may itself respond with it."""
 _CACHE_HEADERS: Final = b"surrogate-control", b"edge-control", b"expires"
 """Headers that some shared caches obey instead of ``Cache-Control``."""
 _FILE_TYPES: Final = (
@@ -147,6 +154,16 @@ class PageRequest:
                 self._load = Load(pool.old_version, id=b"", redirects=0)
 
         self.version = None if self._load is None else self._load.version
+        self._may_be_misrouted = (
+            self._load is not None
+            and purpose in ("dependent page", "other")
+            and is_same_origin(request)
+        )
+        """Whether the request may come from a page of another version than the one it follows."""
+        self._is_action = self._may_be_misrouted and request.method not in _SAFE_METHODS
+        if self._is_action and self.version is not None:
+            self.version = own_pages.version_for_action(request, self.version, versions)
+
         self._next_redirect = 1 if self._load is None else self._load.redirects + 1
         """The number of redirects in a row if the response is another one."""
 
@@ -181,10 +198,17 @@ class PageRequest:
         return PagePart(self._load.id, may_be_missing=is_image, may_redirect=may_redirect)
 
     def is_lacking(self, response: Response) -> bool:
-        """Return True if a response shows that its version lacks the requested file."""
+        """Return True if a response shows that its version lacks the requested file or route."""
+        if self._may_be_misrouted:
+            return response.status in _NO_ROUTE or _is_unknown_action(response)
+
         # The server of a single-page application responds to any unknown path with the page.
         is_substitute = response.status == 200 and _is_html(response)
         return self._purpose in _FILES and (response.status == 404 or is_substitute)
+
+    def may_ask_another(self, response: Response) -> bool:
+        """Return True if nothing runs twice when another version gets what this one lacks."""
+        return self._request.method in _SAFE_METHODS or _is_unknown_action(response)
 
     def mark(self, response: Response, version: str) -> None:
         """Set the cookies and the caching headers of a response from this version."""
@@ -192,6 +216,8 @@ class PageRequest:
             _forbid_caching(response)
         if self._versions and response.status == 200:
             self._learn_from(response)
+        if self._is_action and (response.status < 400 or self.is_lacking(response)):
+            self._own_pages.note_action(self._request, version, exists=response.status < 400)
 
         if self.is_lacking(response):  # The file may exist after a release or a rollback.
             _forbid_caching(response)
@@ -257,6 +283,10 @@ class PageRequest:
         else:
             load_id = new_load_id()
         return cookie_value(version, load_id)
+
+
+def _is_unknown_action(response: Response) -> bool:
+    return 400 <= response.status < 500 and _UNKNOWN_ACTION in response.by_name
 
 
 def _is_html(response: Response) -> bool:

@@ -51,7 +51,11 @@ def _describe_fault(signal: Signal, new: Sums, old: Sums) -> str:
     if signal == "no_route":
         status = _most_frequent_no_route(new)
         figures = against(new.statuses.get(status, 0), old.statuses.get(status, 0))
-        return f"may have lost a route, because it responds with {status}. {figures}"
+        # A verdict must not name the route. See ``failing_routes``.
+        return (
+            f"may have lost a route, because it responds with {status}. {figures} "
+            f"To find the route, search the access log of the version or a caller for {status}."
+        )
     if signal == "client_errors":
         figures = against(new.client_errors, old.client_errors)
         return f"returns many more client errors than the old version. {figures}"

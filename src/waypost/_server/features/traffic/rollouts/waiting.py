@@ -122,11 +122,10 @@ def missing_evidence(progress: Progress) -> str:
             return f"No caller has reported calls to this service. {HOW_TO_REPORT}"
 
     if good < CALLS_MIN:
-        calls = progress.new_calls.merged()
         return (
-            f"There were too few calls to compare. Version {version} has had "
-            f"{calls.requests:,.0f}, of which {calls.errors:,.0f} failed. {good} successful "
-            f"calls of reporting callers could be compared, but {CALLS_MIN} are needed."
+            f"There were too few calls to compare. Of the calls to version {version}, {good} "
+            f"were successful, came from reporting callers and could be compared, but {CALLS_MIN} "
+            "are needed. A web page and its requests count as one."
         )
 
     if suspicion := suspicion_of(progress):
