@@ -399,6 +399,14 @@ async def test_canary_of_an_api_with_an_admin_page_gets_the_calls_of_other_pages
     assert await site.from_earlier_tab(FETCH) == {"v1", "v2"}
 
 
+async def test_form_of_a_cached_home_page_stays_on_the_old_version(site: Site) -> None:
+    await site.start_canary("v2")
+    from_home = FETCH | {"referer": "http://shop/"}
+    form = from_home | {"sec-fetch-dest": "document", "sec-fetch-mode": "navigate"}
+
+    assert await site.from_earlier_tab(form) == {"v1"}
+
+
 async def test_earlier_tab_is_recognized_by_the_requests_of_new_pages(site: Site) -> None:
     await site.start_canary("v2")
     await site.get("/", "document")

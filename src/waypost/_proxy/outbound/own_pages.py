@@ -87,7 +87,8 @@ class OwnPages:
         fields = request.by_name
         if not is_same_origin(request):
             return False
-        if not _FRAMEWORK_HEADERS.isdisjoint(fields):
+        is_form = fields.get(b"sec-fetch-dest") == b"document"
+        if is_form or not _FRAMEWORK_HEADERS.isdisjoint(fields):
             return True
 
         if referer := fields.get(b"referer"):
