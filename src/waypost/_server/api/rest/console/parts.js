@@ -124,21 +124,24 @@ export function paged(items, name = "offset", size = PAGE_SIZE) {
   return [items.slice(offset, offset + size), pager(name, items.length, size)];
 }
 
-const earlierCursors = new Map(); // Maps a page's cursor to the cursor of the page that led to it.
-
 /**
  * Creates the buttons that page through a list of unknown length. `next` is empty on the last page.
  * `cursor` is the one that fetched the page, because the user may have left that page during the request.
+ * The URL parameter `name` holds the cursor, and `name`.back holds those of the earlier pages.
  */
 export function cursorPager(name, cursor, next, [back, forward] = [t("Previous", "上一页"), t("Next", "下一页")], reset = {}) {
-  if (!cursor) earlierCursors.clear();
-  earlierCursors.set(String(next), cursor);
+  const earlier = cursor ? new URLSearchParams(place()[`${name}.back`]).getAll("c") : [];
+  const pageAt = (cursors) => ({
+    [name]: cursors.at(-1),
+    [`${name}.back`]: String(new URLSearchParams(cursors.slice(0, -1).map((each) => ["c", each]))),
+    ...reset,
+  });
   return (
     Boolean(cursor || next) &&
     h(
       "div.row.pager",
-      pageButton(back, Boolean(cursor), { [name]: earlierCursors.get(cursor), ...reset }),
-      pageButton(forward, Boolean(next), { [name]: next, ...reset }),
+      pageButton(back, Boolean(cursor), pageAt(earlier)),
+      pageButton(forward, Boolean(next), pageAt(cursor ? [...earlier, cursor, next] : [next])),
     )
   );
 }
@@ -167,9 +170,9 @@ export function problemList(problems, status) {
 
 const FIRST_PAGE = { offset: "", before: "", after: "", part: "" };
 
-/** Creates an input whose value is stored in the URL. */
+/** Creates an input whose value is stored in the URL, without the spaces around it. */
 export function field(name, label, attributes = {}) {
-  const oninput = (event) => amendPlace({ [name]: event.target.value, ...FIRST_PAGE });
+  const oninput = (event) => amendPlace({ [name]: event.target.value.trim(), ...FIRST_PAGE });
   return h("label", label, h("input", { name, value: place()[name], oninput, ...attributes }));
 }
 
@@ -178,6 +181,8 @@ export function choice(name, label, options, chosen = place()[name] ?? "") {
   const option = ([value, text]) => h("option", { value, selected: value === chosen }, text);
   return h("label", label, h("select", { name, oninput }, options.map(option)));
 }
+
+const META_FILTER = /^(.+?)\s*=\s*(.+)/;
 
 export function filters() {
   const healths = ["passing", "warning", "critical", "draining", "starting"].map((each) => [
@@ -189,33 +194,41 @@ export function filters() {
     field("tag", t("Tag", "标签")),
     field("zone", t("Zone", "可用区")),
     field("meta", t("Metadata", "元数据"), { placeholder: "key=value" }),
+    place().meta &&
+      !META_FILTER.test(place().meta) &&
+      h("small.warn", { role: "status" }, t("Metadata is not applied. Write it as key=value.", "元数据筛选未生效，请写成 key=value。")),
   ];
 }
 
 export function conditions({ health, tag, zone, meta = "" }) {
-  const [, key, value] = meta.match(/(.+?)=(.+)/) ?? [];
+  const [, key, value] = meta.match(META_FILTER) ?? [];
   return { health: health || "any", tag, zone, [`meta.${key}`]: value };
 }
 
 /**
  * Shows a confirmation dialog that describes the effect of an action.
  * `act` receives the form values and may return a success message.
+ * The dialog closes when the user leaves the page, so that it cannot act on another page's subject.
  */
 export function confirm(label, what, effect, act, ...fields) {
   const dialog = document.querySelector("dialog");
+  const question = t(`${label}: ${what}`, `${label}：${what}`);
   const problem = h("p.bad", { role: "alert" });
   const submit = h("button.primary", { autofocus: !fields.length }, label);
   async function onsubmit(event) {
     event.preventDefault();
     if (submit.ariaDisabled) return;
     submit.ariaDisabled = true;
+    // The user may close this dialog, or open another one, before the response arrives.
+    const isShown = () => dialog.open && submit.isConnected;
     try {
       const outcome = await act(Object.fromEntries(new FormData(event.target)));
-      dialog.close();
+      if (isShown()) dialog.close();
       announce(typeof outcome === "string" ? outcome : t("Done.", "已完成。"));
       refresh();
     } catch (error) {
-      update(problem, error.message);
+      if (isShown()) update(problem, error.message);
+      else announce(`${question}. ${error.message}`);
       submit.ariaDisabled = null;
     }
   }
@@ -228,7 +241,7 @@ export function confirm(label, what, effect, act, ...fields) {
     h(
       "form",
       { onsubmit },
-      h("h2", { id: "question" }, t(`${label}: ${what}`, `${label}：${what}`)),
+      h("h2", { id: "question" }, question),
       h("p", effect),
       fields,
       problem,
@@ -237,6 +250,8 @@ export function confirm(label, what, effect, act, ...fields) {
   );
   dialog.showModal();
 }
+
+addEventListener("hashchange", () => document.querySelector("dialog").close());
 
 function announce(text) {
   const note = h("span", text);
