@@ -32,19 +32,37 @@ export const may = {
 /** Returns the secret without which the session cookie is useless. Other ports of this host get only the cookie. */
 const pageKey = () => (localStorage.waypostPageKey ??= crypto.getRandomValues(new Uint32Array(4)).join("-"));
 
+/** Returns the error for a request without a response from the node, which may still have received it. */
+function noResponse(method, path, status) {
+  const isChange = method !== "GET" && path !== "api/v1/session";
+  const message = isChange
+    ? t(
+        "The node did not respond, so the change may or may not have been applied. Check the page before you try again.",
+        "节点没有响应，此更改可能已生效，也可能没有。重试之前请先查看页面。",
+      )
+    : t("The node did not respond. Check that it is running and reachable.", "节点没有响应。请确认它正在运行且可以访问。");
+  return Object.assign(new Error(message), { status });
+}
+
+/** Sends a request, and returns its JSON. An error has the response's `status`, and the invalid `field`, if any. */
 export async function send(method, path, body, timeoutMs = 15000) {
+  const lost = () => Promise.reject(noResponse(method, path));
   const response = await fetch(path, {
     method,
     body: body && JSON.stringify(body),
     // The node ignores the session cookie without the first header. The second is for "waypost ui".
     headers: { "X-Waypost-Console": pageKey(), "X-Waypost-Key": localStorage.waypostKey ?? "open" },
     signal: AbortSignal.timeout(timeoutMs),
-  });
+  }).catch(lost);
   session.isDemo ||= response.headers.has("x-waypost-demo");
-  if (response.ok) return response.json();
+  if (response.ok) return response.json().catch(lost);
   const problem = await response.json().catch(() => ({}));
   if (response.status === 401 && path !== "api/v1/session") await session.check?.();
-  throw Object.assign(new Error(problem.detail ?? response.statusText), { status: response.status });
+  const { status } = response;
+  // A response without a problem document comes from a proxy.
+  if (!problem.detail && status >= 500) throw noResponse(method, path, status);
+  const refused = t(`The request was refused with status ${status}.`, `请求被拒绝，状态码 ${status}。`);
+  throw Object.assign(new Error(problem.detail ?? refused), { status, field: problem.field });
 }
 
 function query(parameters) {

@@ -71,6 +71,24 @@ export function picture(width, height, label, ...children) {
   );
 }
 
+const WORD = /([^\s\p{Script=Han}\u3000-\u303f\uff00-\uffef]+)/u; // Chinese text wraps without spaces.
+const WORD_CHARS_MAX = 24;
+
+/**
+ * Marks the words in a cell that may break, and the names that must not break at a hyphen.
+ * CSS cannot tell them apart: if every word may break, one long value squeezes all other columns.
+ */
+function markWords(element) {
+  const kindOf = (word) => (word.length > WORD_CHARS_MAX ? "long" : /.[-?]./.test(word) && "word");
+  for (const node of [...element.childNodes]) {
+    if (node instanceof HTMLElement && !node.matches("time, .badge, button, select, textarea")) markWords(node);
+    if (!(node instanceof Text)) continue;
+    const parts = node.data.split(WORD).map((part, at) => (at % 2 && kindOf(part) ? h(`span.${kindOf(part)}`, part) : part));
+    if (parts.some((each) => each instanceof Node)) node.replaceWith(...parts);
+  }
+  return element;
+}
+
 /**
  * Creates a table. A heading is a text, or { text, kind, order }. The kinds are CSS classes, such as
  * "number" and "optional", joined by dots. A phone omits the optional columns, and stacks the cells of a
@@ -85,7 +103,7 @@ export function table(headings, rows, ifEmpty) {
     const sort = button(text, () => amendPlace({ order, offset: "" }));
     return h(`th.${kind}`, { "aria-sort": isChosen && (order === "name" ? "ascending" : "descending") }, sort);
   };
-  const cell = (content, at) => h(`td.${columns[at].kind}`, { "data-label": columns[at].text }, content);
+  const cell = (content, at) => markWords(h(`td.${columns[at].kind}`, { "data-label": columns[at].text }, content));
   const isStacked = columns.length > 3 && !columns.some((each) => each.kind);
   return h(
     isStacked ? "table.wide" : "table",
@@ -227,7 +245,7 @@ export function confirm(label, what, effect, act, ...fields) {
       announce(typeof outcome === "string" ? outcome : t("Done.", "已完成。"));
       refresh();
     } catch (error) {
-      if (isShown()) update(problem, error.message);
+      if (isShown()) update(problem, pointAt(event.target, error));
       else announce(`${question}. ${error.message}`);
       submit.ariaDisabled = null;
     }
@@ -249,6 +267,16 @@ export function confirm(label, what, effect, act, ...fields) {
     ),
   );
   dialog.showModal();
+}
+
+/** Focuses the input that an error is about, and returns the message with that input's label for the field's name. */
+function pointAt(form, { message, field = "" }) {
+  const input = form.elements.namedItem(field.replace(/\[.*/, ""));
+  const label = input?.labels?.[0]?.firstChild;
+  if (!(label instanceof Text)) return message;
+  input.closest("details")?.setAttribute("open", "");
+  input.focus();
+  return message.replace(`'${field}'`, () => `"${label.data}"`);
 }
 
 addEventListener("hashchange", () => document.querySelector("dialog").close());
