@@ -22,6 +22,20 @@ LIMIT_MAX: Final = 1_000
 InstanceEvent = Literal[Health, "suspect", "removed", "lost"]
 
 
+class Difference(msgspec.Struct, frozen=True, gc=False):
+    """A field of an instance that a change has given another value."""
+
+    field: str
+    """The name of the field, such as ``version``, ``meta.color`` or ``ports.admin``.
+
+    The value of ``health`` is ``suspect`` while the registry has no contact with the instance.
+    """
+    old: str
+    """The earlier value as text, or "" if there was none."""
+    new: str
+    """The new value as text, or "" if there is none."""
+
+
 class PastChange(msgspec.Struct, frozen=True):
     """A change to an instance, as recorded in the history."""
 
@@ -51,6 +65,11 @@ class PastChange(msgspec.Struct, frozen=True):
 
     ``suspect``: the registry has lost contact with the instance. ``removed``: the instance has
     stopped as planned, or an operator has removed it. ``lost``: the instance has failed.
+    """
+    differences: list[Difference] | None = None
+    """What a change of the kind ``changed`` has changed.
+
+    It is null for the other kinds, and if the history no longer has the instance's earlier state.
     """
 
 
