@@ -43,7 +43,7 @@ _QUERIES = """
     /v1/catalog/nodes?filter=Node!=big /v1/catalog/node/big /v1/health/node/big
     /v1/agent/services?node=big /v1/agent/checks?node=big /v1/kv/?recurse /v1/kv/many/?keys
     /nacos/v1/ns/instance/list?serviceName=ten /nacos/v1/ns/service/list?pageNo=1&pageSize=10
-    /prometheus/sd?tag=none
+    /prometheus/sd?tag=none /api/v1/search?text=none /api/v1/search?text=1&limit=1000
 """
 
 

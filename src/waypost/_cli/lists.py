@@ -6,6 +6,7 @@ from waypost._cli.allow import list_identities
 from waypost._cli.overrides import list_overrides
 from waypost._cli.programs import list_jobs, list_workers
 from waypost._cli.rollout import list_rollouts
+from waypost._cli.search import list_matches
 from waypost._cli.services import checks, services
 from waypost._cli.split import list_splits
 from waypost._cli.trust import list_rules
@@ -13,7 +14,7 @@ from waypost._cli.trust import list_rules
 
 @click.group("list")
 def list_group() -> None:
-    """List the objects of one kind."""
+    """List the objects of one kind, or search the registry."""
 
 
 list_group.add_command(services)
@@ -25,3 +26,4 @@ list_group.add_command(list_splits)
 list_group.add_command(list_rollouts)
 list_group.add_command(list_identities)
 list_group.add_command(list_rules)
+list_group.add_command(list_matches)

@@ -454,6 +454,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "bundle",
         "programs",
         "applications",
+        "search",
     ]
     service: ServiceName = ""
     id: InstanceId = ""
@@ -468,7 +469,9 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     min_revision: Revision = 0
     """The latest revision that the client has seen, for a ``splits`` request."""
     namespace: str = ""
-    """The namespace to which a ``history`` of all services is limited, or "" for no limit."""
+    """The namespace to which a ``search``, or a ``history`` of all services, is limited, if any."""
+    text: str = ""
+    """The text that a ``search`` request looks for."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):

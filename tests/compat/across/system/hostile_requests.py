@@ -154,6 +154,7 @@ _REST = {
     ),
     "POST /api/v1/session": _bodies({"token": "@/etc/passwd"}, {"token": HUGE}),
     **_cases("GET /api/v1/session", "DELETE /api/v1/session", of=_PLAIN),
+    "GET /api/v1/search": _queries("limit=1000", "text=odd", "text=orders", "text=%00"),
     "GET /api/v1/programs": _queries("", "name=odd", "name=orders"),
     "GET /api/v1/history": _queries("limit=1000", "service=odd"),
     **_cases(

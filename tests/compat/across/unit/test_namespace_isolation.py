@@ -398,6 +398,7 @@ SHOWN_TO_ALL = {
     "/api/v1/services/{service}/instances/{id}/checks": "checks",
     "/api/v1/rollouts": "amber2",
     "/api/v1/programs": "amber-job",
+    "/api/v1/search": STAGING.host,
     "/api/v1/history": "amber-program",
     "/api/v1/traffic/{service}": "amber-program",
     "/api/v1/status": "amber-down",

@@ -131,7 +131,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "GET /console/{file}": [Attempt("open", "/console/main.js")],
     **{
         f"GET /api/v1/{page}": [Attempt("list", f"/api/v1/{page}")]
-        for page in ("overview", "programs", "graph", "keys")
+        for page in ("overview", "search", "programs", "graph", "keys")
     },
     **{
         f"GET /api/v1/{page}": [Attempt("change", f"/api/v1/{page}")]

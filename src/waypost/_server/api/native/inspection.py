@@ -10,6 +10,7 @@ from waypost._protocol.health_checks import SEVERITIES, CheckState
 from waypost._protocol.native import provider_wire, wire
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.bundle import node_bundle
+from waypost._server.features.diagnostics.search import search
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
@@ -64,6 +65,12 @@ async def _document_of(request: wire.Inspect, features: Features, reads: ReadVie
             return await diagnostics.programs(request.service)
         case "applications":
             return await diagnostics.applications()
+        case "search":
+            node = features.registry.node
+            limit = max(request.limit, 0)
+            return await search(
+                node, diagnostics.services, request.text, request.namespace, limit=limit
+            )
         case "states":
             return await diagnostics.states()
         case "service":

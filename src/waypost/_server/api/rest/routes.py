@@ -10,6 +10,7 @@ from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.native.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
 from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
+from waypost._protocol.native.search import SearchResults
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.overrides import OverrideList
 from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt
@@ -17,7 +18,16 @@ from waypost._protocol.routing.readiness import READY_PREFIX, ReadyStatus
 from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus
 from waypost._protocol.routing.rules import Split, SplitList
 from waypost._server.api.rest import console_handlers as console
-from waypost._server.api.rest import handlers, login, reports, rollouts, splits, traefik
+from waypost._server.api.rest import (
+    handlers,
+    keys,
+    login,
+    reports,
+    rollouts,
+    search,
+    splits,
+    traefik,
+)
 from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
     Alive,
@@ -166,6 +176,23 @@ _CONSOLE_OPERATIONS: Final = (
         *_CONDITIONS,
     ),
     _read(
+        "/api/v1/search",
+        search.find,
+        "Search the services, instances and keys",
+        Access.FILTERED,
+        SearchResults,
+        Parameter("text", "The text to find, in any case. An empty text matches everything."),
+        Parameter("namespace", "Only search this namespace, or with `/` the names without one."),
+        Parameter(
+            "limit",
+            "The number of matches of each kind to return: 50 by default, and at most 1,000.",
+            _WHOLE_NUMBER,
+        ),
+        Parameter("offset", "The number of matches of each kind to skip.", _WHOLE_NUMBER),
+        description="The search covers the names of services and keys, and the ids, addresses "
+        "(`HOST:PORT`) and tags of this site's instances. It never reads the values of keys.",
+    ),
+    _read(
         "/api/v1/programs",
         console.programs,
         "List the declared workers and jobs, those with a problem first",
@@ -287,23 +314,33 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/keys",
-        console.list_keys,
+        keys.list_keys,
         "List keys",
         Access.FILTERED,
-        console.KeysResponse,
+        keys.KeysResponse,
         Parameter("prefix", "Only include keys with this prefix."),
-        Parameter("after", "Only include keys that sort after this key."),
-        _KEY_NAMESPACE,
+        Parameter(
+            "after",
+            "Only include keys that sort after this key. For all namespaces, write it as "
+            "`NAMESPACE/KEY`, or as `/KEY` if it has no namespace.",
+        ),
+        Parameter("key", "Return only this key of one namespace, with its whole value."),
+        Parameter(
+            "namespace",
+            "The namespace of the keys, `/` for none or `*` for all. The default is that of the "
+            "token.",
+            {"anyOf": [_KEY_NAMESPACE.schema, {"const": "*"}]},
+        ),
         _LIMIT,
     ),
     Operation(
         method="POST",
         path="/api/v1/keys",
-        handler=console.change_key,
+        handler=keys.change_key,
         summary="Set or delete a key if its revision matches",
         access=Access.KEYS,
         parameters=(_KEY_NAMESPACE,),
-        body=console.KeyBody,
+        body=keys.KeyBody,
         responses={200: Done},
     ),
 )

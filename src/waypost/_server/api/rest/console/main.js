@@ -16,14 +16,15 @@ import * as keys from "./keys.js";
 import { account, logIn } from "./login.js";
 import * as overviewView from "./overview.js";
 import { button, registryFault } from "./parts.js";
+import * as search from "./search.js";
 import * as service from "./service.js";
 import * as site from "./site.js";
 import { t, timeText } from "./words.js";
 
 const LISTED = { overview: overviewView, applications, history, dependencies, cluster, keys, access };
 const IS_ALLOWED = { applications: may.view, cluster: may.viewCluster, keys: may.readKeys, access: may.view };
-const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site, balancing, consensus }));
-const BY_NAMESPACE = ["overview", "history", "dependencies", "keys"];
+const VIEWS = new Map(Object.entries({ ...LISTED, search, service, instance, site, balancing, consensus }));
+const BY_NAMESPACE = ["overview", "history", "dependencies", "keys", "search"];
 const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
@@ -78,8 +79,8 @@ function namespaceChoice() {
   const names = [...new Set([...namespaces, session.grants?.namespace, namespace()])].filter(Boolean).sort();
   if (!namespace() && names.every((each) => each === NO_NAMESPACE)) return null;
   const oninput = (event) => {
-    const { view } = place();
-    location.hash = link(BY_NAMESPACE.includes(view) ? view : "overview", { namespace: event.target.value });
+    const { view, text } = place();
+    location.hash = link(BY_NAMESPACE.includes(view) ? view : "overview", { namespace: event.target.value, text });
   };
   const texts = new Map([
     [ALL_NAMESPACES, t("All namespaces", "全部命名空间")],
@@ -111,6 +112,7 @@ function drawFrame() {
     h("strong", "Waypost"),
     namespaceChoice(),
     h("nav", Object.entries(LISTED).map(entry)),
+    search.searchField(),
     h("small.optional", !silence && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
     account(),
     button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
@@ -166,7 +168,7 @@ addEventListener("visibilitychange", drawView);
 addEventListener("hashchange", () => {
   staleView = null;
   main.replaceChildren(h("p.soft", t("Loading…", "加载中……")));
-  main.focus({ preventScroll: true });
+  (search.resetSearchField() || main).focus({ preventScroll: true });
   drawView();
 });
 drawView();

@@ -1,0 +1,19 @@
+"""The handler of the search route."""
+
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.handlers import json_response
+from waypost._server.features.diagnostics.search import search
+
+
+async def find(call: Call) -> Response:
+    """Return one page of the services, instances and keys that contain a text."""
+    results = await search(
+        call.registry.node,
+        call.features.diagnostics.services,
+        call.query.one("text"),
+        call.query.one("namespace").lower(),
+        limit=call.query.number("limit", 50),
+        offset=call.query.number("offset"),
+    )
+    return json_response(results)
