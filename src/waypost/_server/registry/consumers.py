@@ -41,11 +41,12 @@ MtlsVerdict = Literal["", "verified", "no grant", "revoked", "refused"]
 
 
 class Dependency(msgspec.Struct, frozen=True):
-    """The number of processes of one consumer that watch a service."""
+    """A consumer that watches a service, or has reported calls to it in the last five minutes."""
 
     consumer: str
     service: ServiceName
     processes: int
+    """The number of the consumer's processes that watch the service. It is 0 if it only reports."""
     traffic: TrafficFigures | None = None
     """The consumer's current traffic to the service, or None if it reports none."""
     mtls: MtlsVerdict = ""

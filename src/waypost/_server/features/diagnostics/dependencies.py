@@ -1,5 +1,9 @@
 """Show which consumers call which services, from the reports of all nodes.
 
+A consumer depends on a service while it watches the service, and for some minutes after it has
+reported calls to it. Neither is enough alone: a gateway that reports its log has no watch, and an
+idle client sends no reports.
+
 The *principal* is the sender of the current request. It sees the consumers only of the services
 that it may inspect. A consumer whose name it may not see is shown as "?".
 
@@ -27,14 +31,14 @@ from waypost._server.features.traffic.views import consumer_traffic
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.consumers import Dependency, MtlsVerdict, SampledCall
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 
 _Edge = tuple[str, str]
 """A consumer, and a service that it depends on."""
 
 
 class Graph(msgspec.Struct, frozen=True):
-    """The dependency graph of consumers and the services that they watch."""
+    """The dependency graph of consumers and the services that they watch or call."""
 
     dependencies: list[Dependency]
     services: list[ServiceHealth]
@@ -75,9 +79,9 @@ class Dependencies:
         shown_as = consumer_names(self._registry)
         counts = await self._count_processes(namespace, shown_as)
 
-        ends = {name for edge in counts for name in edge}
-        names = sorted(filter(shows, ends))
-        services = [await self._services.health_of(name) async for name in cooperatively(names)]
+        ends = {name async for edge in cooperatively(counts) for name in edge}
+        names = cooperatively(await sorted_cooperatively(ends))
+        services = [await self._services.health_of(name) async for name in names if shows(name)]
 
         edges = await self._describe_edges(counts, shown_as)
         return Graph(edges, await self._services.with_traffic(services))
@@ -96,23 +100,39 @@ class Dependencies:
                     figures[row.consumer, service] = row.current
 
         return [
-            Dependency(*edge, count, figures.get(edge), labels.get(edge, ""))
-            for edge, count in sorted(counts.items())
+            Dependency(*edge, counts[edge], figures.get(edge), labels.get(edge, ""))
+            async for edge in cooperatively(await sorted_cooperatively(counts))
         ]
 
     async def _count_processes(
         self, namespace: str, shown_as: Callable[[str], str]
     ) -> Counter[_Edge]:
-        """Return the number of consumer processes behind each edge, summed over all nodes."""
+        """Return every edge with its number of watching processes, which may be 0."""
         counts = Counter[_Edge]()
-        for report in await self._reports.gather("dependencies"):
-            for dependency in report.dependencies:
-                consumer = shown_as(dependency.consumer)
-                service = dependency.service
-                is_wanted = any(is_in_namespace(namespace, name) for name in (service, consumer))
-                if is_wanted and principal_may_inspect(service):
-                    counts[consumer, service] += dependency.processes
+        async for dependency in cooperatively(await self._watches() + await self._reported()):
+            consumer = shown_as(dependency.consumer)
+            service = dependency.service
+            is_wanted = any(is_in_namespace(namespace, name) for name in (service, consumer))
+            if is_wanted and principal_may_inspect(service):
+                counts[consumer, service] += dependency.processes
         return counts
+
+    async def _watches(self) -> list[Dependency]:
+        """Return the open watches of all nodes."""
+        reports = await self._reports.gather("dependencies")
+        return [dependency for report in reports for dependency in report.dependencies]
+
+    async def _reported(self) -> list[Dependency]:
+        """Return the consumers that have recently reported calls. Every node has all reports."""
+        store = self._traffic.store
+        reported = list[Dependency]()
+        async for service in cooperatively(list(store.services)):
+            # The callers appear at once and stay longer, but the window has room for more of them.
+            callers = set(self._traffic.instance_calls.callers(service))
+            if window := store.window(service):
+                callers.update(*(slot.consumers for slot in window.slots))
+            reported += [Dependency(name, service, 0) async for name, _ in cooperatively(callers)]
+        return reported
 
     async def _mtls_labels(self, service: str) -> dict[str, MtlsVerdict]:
         """Return the label of each consumer that calls a service with a certificate."""
