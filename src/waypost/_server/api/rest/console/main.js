@@ -24,6 +24,7 @@ import { t, timeText } from "./words.js";
 const LISTED = { overview: overviewView, applications, history, dependencies, cluster, keys, access };
 const IS_ALLOWED = { applications: may.view, cluster: may.viewCluster, keys: may.readKeys, access: may.view };
 const VIEWS = new Map(Object.entries({ ...LISTED, search, service, instance, site, balancing, consensus }));
+const REQUIRED = { service: ["service"], instance: ["service", "id"], site: ["site"] };
 const BY_NAMESPACE = ["overview", "history", "dependencies", "keys", "search"];
 const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
@@ -35,6 +36,23 @@ let staleView = null; // The reason why the view could not be refreshed.
 let drawnMs = 0;
 let turn = 0;
 let timer = 0;
+
+/** Returns the view that the URL names, or one that explains what the URL lacks. */
+function currentView() {
+  const view = VIEWS.get(place().view);
+  const missing = view && REQUIRED[place().view]?.find((name) => !place()[name]);
+  if (!missing) return view ?? overviewView;
+  const title = () => t("Incomplete link", "链接不完整");
+  const show = () => [
+    h("h1", title()),
+    h(
+      "p",
+      t(`This link lacks "${missing}". `, `此链接缺少“${missing}”。`),
+      h("a", { href: link("overview") }, t("Start from the overview.", "请从总览进入。")),
+    ),
+  ];
+  return { title, show };
+}
 
 function retrying(sinceMs) {
   if (!sinceMs) return t("Retrying automatically.", "页面会持续重试。");
@@ -104,7 +122,7 @@ function drawFrame() {
   const [headline, explanation] = banner();
   root.dataset.theme = isDark ? "dark" : "light";
   root.lang = t("en", "zh-CN");
-  document.title = `${headline ?? (VIEWS.get(place().view) ?? overviewView).title()} · Waypost`;
+  document.title = `${headline ?? currentView().title()} · Waypost`;
   main.classList.toggle("stale", Boolean(silence || staleView));
   update(alarm, headline && h("strong", headline), explanation);
   update(
@@ -141,7 +159,7 @@ async function watchNamespaces() {
 }
 
 async function drawView() {
-  const [own, view] = [++turn, VIEWS.get(place().view) ?? overviewView];
+  const [own, view] = [++turn, currentView()];
   clearTimeout(timer);
   drawFrame();
   if (!silence && !document.hidden) {
