@@ -34,13 +34,16 @@ export async function show({ service = "" }) {
   const inOrder = (edges) => edges.toSorted((a, b) => rank(a) - rank(b) || magnitude(b) - magnitude(a));
   const wanted = service.trim().toLowerCase();
   const touching = (name) => graph.dependencies.filter((each) => [each.consumer, each.service].includes(name));
-  const isExact = touching(wanted).length > 0;
+  // Unlike a service, a consumer can have capitals in its name.
+  const names = graph.dependencies.flatMap((each) => [each.consumer, each.service]);
+  const exact = names.find((name) => name === service.trim()) ?? names.find((name) => name.toLowerCase() === wanted);
+  const isExact = Boolean(exact);
   const matching = isExact
-    ? touching(wanted)
-    : graph.dependencies.filter((each) => each.consumer.includes(wanted) || each.service.includes(wanted));
+    ? touching(exact)
+    : graph.dependencies.filter((each) => each.consumer.toLowerCase().includes(wanted) || each.service.includes(wanted));
   const ranked = inOrder(matching);
   const leastHealthy = ranked.filter((each) => rank(each) === rank(ranked[0]));
-  const focus = isExact ? wanted : ranked.length > DRAWN_MAX && mostUsed(leastHealthy);
+  const focus = isExact ? exact : ranked.length > DRAWN_MAX && mostUsed(leastHealthy);
   const around = focus ? touching(focus) : matching;
   const side = (end) => inOrder(around.filter((each) => each[end] === focus)).slice(0, SIDE_MAX);
   const worst = new Set(focus ? [...side("service"), ...side("consumer")] : around);
@@ -76,14 +79,14 @@ export async function show({ service = "" }) {
           h("a", { href: link("dependencies", { service: each.consumer }) }, each.consumer),
           serviceLink(each.service),
           h(`span.unbroken.${each.mtls === "refused" ? "bad" : ""}`, mtlsText(each.mtls) ?? "–"),
-          each.processes,
+          each.processes || h("span.soft", { title: t("It has reported calls, but does not watch the service.", "它上报过调用，但没有订阅该服务。") }, "–"),
           ...figureCells(each.traffic),
         ]),
         wanted
           ? t("No matching dependencies.", "没有符合条件的依赖。")
           : t(
-              "No Waypost client is watching a service that you have permission to operate.",
-              "在你有权运维的服务中，还没有被 Waypost 客户端订阅的。",
+              "No program watches a service that you have permission to operate, or has reported calls to one in the last five minutes.",
+              "在你有权运维的服务中，还没有被程序订阅或在最近五分钟内上报过调用的。",
             ),
       ),
       pager,
@@ -103,8 +106,8 @@ const mtlsText = (verdict) =>
 function caption(focus, isExact, drawn, around, all) {
   if (!focus)
     return t(
-      "An arrow leads from a consumer to a service, with its requests per second and errors. A dashed arrow has no reports, and mTLS marks verified calls. Select a box to see only its neighbors.",
-      "箭头从消费者指向服务，并标有每秒请求数和错误率；虚线表示没有上报，mTLS 表示调用已验证。点击方框可只看它的上下游。",
+      "An arrow leads from a consumer to a service, with its requests per second and errors. A dashed arrow has no current figures, and mTLS marks verified calls. Select a box to see only its neighbors.",
+      "箭头从消费者指向服务，并标有每秒请求数和错误率；虚线表示当前没有数据，mTLS 表示调用已验证。点击方框可只看它的上下游。",
     );
   return [
     !isExact && t(`${all} dependencies are too many to draw. `, `${all} 条依赖过多，无法全部绘制。`),

@@ -19,7 +19,9 @@ const OPTIONS = {
 let engine = null;
 let latest = { key: "" }; // The layout is kept while only the figures change, so that nothing moves.
 
-const shortened = (name) => (name.length > NAME_CHARS_MAX ? `${name.slice(0, NAME_CHARS_MAX - 1)}…` : name);
+// Long names often share their beginning, so the end is kept too.
+const shortened = (name) =>
+  name.length > NAME_CHARS_MAX ? `${name.slice(0, NAME_CHARS_MAX / 2 - 1)}…${name.slice(-NAME_CHARS_MAX / 2)}` : name;
 
 async function layOut(boxes, edges) {
   // biome-ignore lint/correctness/noUnresolvedImports: The node serves vendor/ from this folder.
