@@ -22,9 +22,9 @@ from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost._os.terminal import warn
 from waypost._protocol.native.commands import DrainHost
-from waypost._protocol.overrides import HostDrain, OverrideList
+from waypost._protocol.overrides import HostDrain, OverrideList, drain_warning
 from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService, WaypostError
-from waypost.model import InstanceKey, is_pickable
+from waypost.model import InstanceKey
 
 
 def _target(arguments: dict[str, Any]) -> str:
@@ -335,6 +335,6 @@ async def _drain(
 
     with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
         remaining = await registry.resolve(name)
-        if not any(map(is_pickable, remaining.records)):
-            warn(f"{name} has no healthy instance left. Start another one, or undo the drain.")
+        if warning := drain_warning(name, remaining.records):
+            warn(warning)
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK

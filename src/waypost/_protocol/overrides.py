@@ -1,11 +1,11 @@
-"""The list of overrides, and the reason that shows an operator's maintenance in a record."""
+"""The list of overrides, and the reason and the warning that go with an operator's drain."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import msgspec
 
-from waypost.model import Cause, InstanceId, ServiceName
+from waypost.model import Cause, InstanceId, Record, ServiceName, is_pickable
 from waypost.model._limits import WEIGHT_MAX
 
 WHY_OPERATOR: Final = "drained by an operator"
@@ -84,3 +84,10 @@ def weight_in(meta: Mapping[str, str]) -> float | None:
     except ValueError:
         return None
     return weight if 0 <= weight <= WEIGHT_MAX else None
+
+
+def drain_warning(service: ServiceName, remaining: Iterable[Record]) -> str:
+    """Return the warning for a drain that has left a service without a usable instance, or ""."""
+    if any(map(is_pickable, remaining)):
+        return ""
+    return f"{service} has no healthy instance left. Start another one, or undo the drain."

@@ -138,7 +138,7 @@ def test_instance_is_operated_by_keyboard_behind_a_proxy(
             ("Undo drain", "", [("passing", 3)]),
         ):
             press(page, operation)
-            expect(page.locator("dialog")).to_contain_text(f"{operation}: o-1")
+            expect(page.locator("dialog")).to_contain_text(f"{operation}: team/orders/o-1")
             page.keyboard.type(f"{typed}\n")
             expect(page.locator("dialog")).to_be_hidden()
             assert [

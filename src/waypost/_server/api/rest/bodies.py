@@ -344,6 +344,8 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     """The names of the nodes that could not be asked. Their watchers, if any, are not counted."""
     connections: int
     """The TCP connections, WebSockets and streams that Waypost's own callers have open."""
+    warning: str = ""
+    """A warning if an operator's drain has left the service without a usable instance, or ""."""
 
 
 class BatchResult(msgspec.Struct, frozen=True, gc=False):

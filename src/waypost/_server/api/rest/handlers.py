@@ -6,6 +6,7 @@ the result. ``app`` converts the errors they raise to problem documents.
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -14,6 +15,7 @@ from waypost._protocol.json_views import instance_view
 from waypost._protocol.native.programs import not_a_service
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.native.wire import Consistency, Resolve
+from waypost._protocol.overrides import drain_warning
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.requests import read_number
 from waypost._server.api.http_server.responses import BufferedResponse
@@ -129,16 +131,23 @@ async def drain_to_stop(call: Call, body: DrainOrder) -> Response:
 async def drain(call: Call, body: OperatorDrain) -> Response:
     """Take an instance out of service until an operator undoes the drain."""
     key = call.service, call.id
-    return _drain_report(await call.features.overrides.drain(key, body.why, body.deadline_ms))
+    drained = await call.features.overrides.drain(key, body.why, body.deadline_ms)
+
+    warning = ""
+    with suppress(WaypostError):  # The drain has succeeded, even if the lookup fails.
+        remaining = await call.reads.across_sites().resolve(Resolve(call.service))
+        warning = drain_warning(call.service, map(unpack, remaining.rows))
+    return _drain_report(drained, warning)
 
 
-def _drain_report(drained: Drained) -> Response:
+def _drain_report(drained: Drained, warning: str = "") -> Response:
     report = DrainReport(
         revision=drained.revision,
         watchers=drained.watchers,
         unseen=drained.unseen,
         unreached=list(drained.unreached),
         connections=drained.connections,
+        warning=warning,
     )
     return json_response(report)
 

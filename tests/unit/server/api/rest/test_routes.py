@@ -255,6 +255,7 @@ async def test_drained_instance_is_not_resolved(rest: RestHarness) -> None:
         "unseen": 0,
         "unreached": [],
         "connections": 0,
+        "warning": "",
     }
     assert [i["id"] for i in (await rest.get(path_of("web")))["instances"]] == ["web-2"]
 

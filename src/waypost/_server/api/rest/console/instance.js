@@ -4,7 +4,7 @@ import { get, inPath, may, place, send } from "./api.js";
 import { h } from "./dom.js";
 import { coverageText } from "./figures.js";
 import { pageOfChanges } from "./history.js";
-import { addressOf, badge, button, card, confirm, reasonOf, serviceLink, stateOf, table } from "./parts.js";
+import { addressOf, badge, button, card, confirm, isUsable, reasonOf, serviceLink, stateOf, table } from "./parts.js";
 import { statusCard, trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
@@ -35,7 +35,7 @@ export async function show({ service, id, before }) {
   return [
     heading,
     h("p", badge(stateOf(instance)), reasonOf(instance)),
-    may.change(service) && h("div.row", actions(instance, `api/v1/${path}`)),
+    may.change(service) && h("div.row", actions(instance, `api/v1/${path}`, found.details.health.pickable === 1 && isUsable(instance))),
     h("div.tiles", trafficTiles(figures)),
     figures && h("small", coverageText(figures)),
     statusCard({ current: figures }),
@@ -79,9 +79,14 @@ function details(instance) {
   );
 }
 
-function actions({ id, incarnation, weight, cause }, path) {
+function actions({ service, id, incarnation, weight, cause }, path, isLast) {
+  const lastNote = () =>
+    h(
+      "strong.bad",
+      t(` This is the last usable instance of ${service}. Without it, calls will fail.`, `这是 ${service} 的最后一个可用实例。没有它，调用将会失败。`),
+    );
   const action = (label, effect, act, fields = () => []) =>
-    button(label, () => confirm(label, id, effect, act, ...fields()));
+    button(label, () => confirm(label, `${service}/${id}`, [effect, isLast && lastNote()], act, ...fields()));
   // Pin the incarnation, so that an action cannot affect a newer process with the same id.
   const incarnationQuery = `?incarnation=${incarnation}`;
   const isDrained = ["maintenance", "maintenance_down"].includes(cause);
@@ -90,14 +95,15 @@ function actions({ id, incarnation, weight, cause }, path) {
     "只要实例健康，消费者就会重新向它发起调用。",
   );
   async function drain(form) {
-    const { watchers, unseen, unreached, connections } = await send("PUT", `${path}/drain`, { why: form.why, deadline: 5 });
+    const { watchers, unseen, unreached, connections, warning } = await send("PUT", `${path}/drain`, { why: form.why, deadline: 5 });
     const seen = watchers - unseen;
     const nodes = unreached.join(", ");
-    return t(
+    const outcome = t(
       `${connections ? `Draining. Open connections: ${connections}.` : "Drained."} ${seen} of ${watchers} watchers have confirmed.` +
         (nodes && ` Watchers on unreachable nodes (${nodes}) are not counted.`),
       `${connections ? `正在摘流，仍有 ${connections} 个连接。` : "已摘流，"}${watchers} 个订阅者中 ${seen} 个已确认。` + (nodes && `不可达节点（${nodes}）上的订阅者未计入。`),
     );
+    return warning ? `${warning} ${outcome}` : outcome;
   }
   return [
     isDrained

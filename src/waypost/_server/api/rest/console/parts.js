@@ -10,6 +10,8 @@ export const PAGE_SIZE = 50;
 export const card = (title, ...children) => h("section", h("h2", title), children);
 export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} ${stateWord(state)}`.trim());
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
+/** Must match `is_pickable` in model/__init__.py. */
+export const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
 /** Describes the silence of a registered instance, and the reason for its health. */
 export function reasonOf({ silence, heard_ms, why }) {
   if (!silence) return why;
