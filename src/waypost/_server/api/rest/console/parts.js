@@ -94,7 +94,7 @@ function markWords(element) {
 /**
  * Creates a table. A heading is a text, or { text, kind, order }. The kinds are CSS classes, such as
  * "number" and "optional", joined by dots. A phone omits the optional columns, and stacks the cells of a
- * wide table that has no kinds. A heading with an `order` sorts the table.
+ * wide table that has no kinds, or of one with a long word. A heading with an `order` sorts the table.
  */
 export function table(headings, rows, ifEmpty) {
   if (!rows.length) return h("p.soft", ifEmpty);
