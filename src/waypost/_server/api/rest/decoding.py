@@ -17,6 +17,21 @@ _NAME_CHARS_SHOWN: Final = 80
 _MISSING = re.compile(r"Object missing required field `(?P<name>.*)`")
 _UNKNOWN = re.compile(r"Object contains unknown field `(?P<name>.*)`", re.DOTALL)
 _WRONG_VALUE = re.compile(r"Invalid (?:enum )?value '(?P<value>.*)'", re.DOTALL)
+_WRONG_TYPE = re.compile(r"Expected `(?P<wanted>[^`]*)`, got `(?P<sent>\w+)`")
+_BEYOND_LIMIT = re.compile(
+    r"Expected `(?P<type>\w+)`(?P<length> of length)? (?P<relation>[<>]=?) (?P<limit>\S+)"
+)
+_WRONG_PATTERN = re.compile(r"Expected `str` matching regex (?P<pattern>.*)", re.DOTALL)
+_TYPE_NAMES: Final = {
+    "int": "an integer",
+    "float": "a number",
+    "str": "a string",
+    "bool": "a boolean",
+    "array": "an array",
+    "object": "an object",
+}
+_RELATIONS: Final = {"<=": "at most", "<": "less than", ">=": "at least", ">": "more than"}
+_UNITS: Final = {"str": "characters", "array": "items", "object": "entries"}
 
 
 def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
@@ -27,14 +42,18 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
     except msgspec.ValidationError as error:
         raise _field_error(str(error), kind) from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise Invalid(f"The request body is not valid JSON. {error}.", field="body") from None
+        why = str(error).removeprefix("JSON is malformed: ")
+        message = f"The request body is not valid JSON: {why}. Send a JSON object in UTF-8."
+        raise Invalid(message, field="body") from None
     except RecursionError:
         raise Invalid("The request body is nested too deeply.", field="body") from None
 
 
 def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
     """Reword a msgspec error, such as "Expected `int`, got `str` - at `$.port`"."""
-    text, _, path = message.partition(" - at `$")
+    text, is_key, path = message.partition(" - at `key` in `$")
+    if not is_key:
+        text, _, path = message.partition(" - at `$")
     path = path.rstrip("`").lstrip(".")  # The path is empty for the top-level object.
 
     missing = _MISSING.fullmatch(text)
@@ -53,7 +72,33 @@ def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
         if allowed:
             why = none_of(wrong["value"], sorted(allowed))
             return Invalid(f"The field {field!r} is invalid. {why}", field=field)
-    return Invalid(f"The field {field!r} is invalid. {text}.", field=field)
+    subject = f"The field {field!r}" if path else "The request body"
+    if is_key:
+        subject = f"A key in the field {field!r}"
+    return Invalid(f"{subject} {_problem_and_fix(text, field)}", field=field)
+
+
+def _problem_and_fix(text: str, field: str) -> str:
+    """Describe a value that msgspec has rejected with ``text``, as in "is too large. Use ..."."""
+    if wrong := _WRONG_TYPE.fullmatch(text):
+        wanted = " or ".join(_TYPE_NAMES.get(each, each) for each in wrong["wanted"].split(" | "))
+        sent = "a decimal number" if wrong["sent"] == "float" else wrong["sent"]
+        return f"is {_TYPE_NAMES.get(sent, sent)}. Use {wanted}."
+
+    if beyond := _BEYOND_LIMIT.fullmatch(text):
+        is_above = beyond["relation"].startswith("<")
+        limit = f"{_RELATIONS[beyond['relation']]} {beyond['limit'].removesuffix('.0')}"
+        if not beyond["length"]:
+            unit = " milliseconds" if re.search(r"_ms(\[\d+\])?$", field) else ""
+            return f"is too {'large' if is_above else 'small'}. Use {limit}{unit}."
+        if limit == "at least 1":
+            return "is empty. Give it a value."
+        unit = _UNITS.get(beyond["type"], "bytes")
+        return f"is too {'long' if is_above else 'short'}. Use {limit} {unit}."
+
+    if mismatch := _WRONG_PATTERN.fullmatch(text):
+        return f"has the wrong format. Use a string that matches {mismatch['pattern']}."
+    return f"is invalid. {text.replace('`', '').rstrip('.')}. See /openapi.json for valid values."
 
 
 def _unknown_field_error(name: str, path: str, kind: type[msgspec.Struct]) -> Invalid:
