@@ -11,7 +11,10 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Final, assert_never
 
-from waypost._protocol.access.key_names import short_key
+import msgspec
+
+from waypost._protocol.access.identities import ANY_NAMESPACE
+from waypost._protocol.access.key_names import full_key, short_key
 from waypost._protocol.check_validation import (
     validate_check,
     validate_check_id,
@@ -33,13 +36,19 @@ from waypost._protocol.native.commands import (
     ReadKey,
     Transact,
 )
+from waypost._server.catalog.permissions import may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
-from waypost._server.catalog.tables.ownership import KEY
+from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    Principal,
+    require,
+    visible_identities,
+)
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Invalid, Rejected
 from waypost.model import Revision, validate_instance
@@ -63,6 +72,17 @@ class Full(Rejected):
     """The key-value store has reached its size limit."""
 
 
+class LockHolder(msgspec.Struct, frozen=True):
+    """The lock session that holds a key."""
+
+    name: str
+    """The name that the client gave the lock session, which may be empty."""
+    identity: str
+    """The identity that opened the lock session, which is empty if the client had no token."""
+    machine: str
+    """The machine that the client named, or else that of the agent or node that it used."""
+
+
 class KeyOperations:
     """The key-value operations that a node exposes to its APIs."""
 
@@ -80,6 +100,39 @@ class KeyOperations:
             trail.saw(
                 principal.identity.name, "read-key", principal.protocol, principal.address, key
             )
+
+    async def namespaces(self) -> list[str]:
+        """Return the namespaces with a key that the principal may read, in key order."""
+        namespaces = self._node.catalog.keys.namespaces()
+        principal = PRINCIPAL.get()
+        if principal is None or not principal.is_limited or principal.identity.grants.admin:
+            return namespaces
+
+        # This avoids the principal's view, which would count the keys as being in use.
+        identity = principal.identity
+        patterns = identity.grants.keys + identity.grants.keys_read
+        if not any(pattern.startswith(ANY_NAMESPACE) for pattern in patterns):
+            namespaces = [identity.grants.namespace] if patterns else []
+
+        readable = list[str]()
+        async for namespace in cooperatively(namespaces):
+            chunks = self._node.catalog.keys.chunks_under(full_key("", namespace))
+            async for chunk in cooperatively(chunks):
+                if any(may(identity, ReadKey(pair.key)) for pair in chunk):
+                    readable.append(namespace)
+                    break
+        return readable
+
+    def holder_of(self, pair: Pair) -> LockHolder | None:
+        """Describe who has locked a readable key, if the principal may see that identity."""
+        catalog = self._node.catalog
+        lock_session = catalog.lock_sessions.find(pair.holder)
+        if lock_session is None:
+            return None
+        identity = catalog.owners.owner_of((LOCK_SESSION, lock_session.id))
+        if not visible_identities(self._node).shows(identity):
+            return None
+        return LockHolder(lock_session.name, identity, lock_session.node)
 
     async def put(self, command: PutKey) -> tuple[Revision, bool]:
         """Set a key. Return the revision and whether the command's conditions were met."""

@@ -10,10 +10,8 @@ from typing import Annotated, Any, Final, get_args
 import msgspec
 
 from waypost._protocol.access.identities import grants_text
-from waypost._protocol.access.key_names import full_key, short_key
 from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.native.commands import DropKey, OperatorValues, OverrideField, PutKey
+from waypost._protocol.native.commands import OperatorValues, OverrideField
 from waypost._protocol.native.diagnostics import Failure, ServiceDetails
 from waypost._protocol.native.wire import AUDIT, Inspect
 from waypost._protocol.timestamps import parse_time
@@ -26,14 +24,16 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.field_types import Pairs
 from waypost._server.api.rest.handlers import conditions_of, json_response
 from waypost._server.catalog.rows import pack, unpack
+from waypost._server.features.access.identities import TokenView
 from waypost._server.features.diagnostics.failures import failures_of
 from waypost._server.features.diagnostics.history import NOW_MS
+from waypost._server.features.diagnostics.operations import NAMESPACES_MAX
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.reads.offers import select_in_slices
-from waypost._server.runtime.chunking import cooperatively, json_array
-from waypost.errors import Invalid, Rejected
-from waypost.model import Query, Revision, validate_namespace
+from waypost._server.runtime.chunking import json_array
+from waypost.errors import Invalid
+from waypost.model import Query
 from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
@@ -42,11 +42,6 @@ AUDIT_OFFSET_MAX: Final = 10_000
 """The number of audit entries that can be skipped. The node holds the skipped ones in memory."""
 _AUDIT_PERIOD_MS: Final = 86_400_000
 """The console shows the audit entries of the last day."""
-VALUE_BYTES_SHOWN: Final = 16_384
-"""The maximum size of a value that is included in a key listing.
-
-With this limit, a full listing contains at most about 3 MiB of values.
-"""
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 _HEADERS: Final = {
     "content-security-policy": "default-src 'none'; connect-src 'self'; img-src data:; "
@@ -87,33 +82,6 @@ class OverrideBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     meta: Pairs = {}
 
 
-class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A key and its new value. A null value deletes the key."""
-
-    key: Annotated[str, msgspec.Meta(min_length=1)]
-    value: str | None
-    revision: Annotated[int, msgspec.Meta(ge=0, lt=10**18)]
-    """The key's expected current revision, or 0 for a new key."""
-
-
-class KeyView(msgspec.Struct, frozen=True):
-    """A key with its value and lock holder."""
-
-    key: str
-    value: str | None
-    """The key's value, or None if the value is too long or is not valid UTF-8."""
-    bytes: int
-    revision: Revision
-    locked_by: str
-
-
-class KeysResponse(msgspec.Struct, frozen=True):
-    """The first keys that match a prefix."""
-
-    keys: list[KeyView]
-    has_more: bool
-
-
 class IdentitySummary(msgspec.Struct, frozen=True):
     """A summary of an identity. The registry does not store the tokens themselves."""
 
@@ -123,12 +91,15 @@ class IdentitySummary(msgspec.Struct, frozen=True):
     ends_in_ms: int
     instances: int
     is_expired: bool
+    valid_tokens: list[TokenView]
 
 
 class IdentitiesResponse(msgspec.Struct, frozen=True):
     """All identities and their grants."""
 
     identities: list[IdentitySummary]
+    is_current: bool
+    """False if the node has no quorum, so that recent changes may be missing."""
 
 
 class AuditResponse(msgspec.Struct, frozen=True):
@@ -198,9 +169,14 @@ async def overview(call: Call) -> Response:
     offset = call.query.number("offset")
 
     diagnostics = call.features.diagnostics
-    return json_response(
-        await diagnostics.overview(status, limit, name, filters, offset, order, _namespace(call))
+    report = await diagnostics.overview(
+        status, limit, name, filters, offset, order, _namespace(call)
     )
+    if limit:  # A namespace may have keys, but no service.
+        of_keys = (namespace or "/" for namespace in await call.features.keys.namespaces())
+        namespaces = sorted({*report.namespaces, *of_keys})[:NAMESPACES_MAX]
+        report = msgspec.structs.replace(report, namespaces=namespaces)
+    return json_response(report)
 
 
 async def programs(call: Call) -> Response:
@@ -338,67 +314,8 @@ async def drop_override(call: Call) -> Response:
     return await _override(call, OperatorValues(), reset=all_fields)
 
 
-def _full_key(call: Call, name: str) -> str:
-    """Return a key's name with the namespace of the query, or else that of the token."""
-    namespace = _namespace(call) or call.request.namespace
-    namespace = namespace.removeprefix("/")  # A lone "/" selects the keys without a namespace.
-    if namespace:
-        namespace = validate_namespace(namespace)
-    return full_key(name, namespace)
-
-
-async def list_keys(call: Call) -> Response:
-    """Return one page of the key-value store, starting after the key ``after``."""
-    catalog = call.reads.catalog
-    prefix = _full_key(call, call.query.one("prefix"))
-    call.features.keys.note_read(prefix)
-    after = call.query.one("after")
-    limit = _limit(call)
-
-    views = list[KeyView]()
-    async for chunk in cooperatively(catalog.keys.chunks_under(prefix)):
-        for pair in chunk:
-            key = short_key(pair.key)
-            if key <= after:
-                continue
-            if len(views) == limit:
-                return json_response(KeysResponse(views, has_more=True))
-
-            value = _shown_value(pair.value)
-            holder = short_key(pair.holder)
-            views.append(KeyView(key, value, len(pair.value), pair.revision, holder))
-
-    return json_response(KeysResponse(views, has_more=False))
-
-
-def _shown_value(value: bytes) -> str | None:
-    """Return a value as text, or None if it is too long or is not valid UTF-8."""
-    text = value[:VALUE_BYTES_SHOWN].decode(errors="replace")
-    is_intact = text.encode() == value  # Truncation and replacement both change the bytes.
-    return text if is_intact else None
-
-
-async def change_key(call: Call, body: KeyBody) -> Response:
-    """Set or delete a key, unless it has changed since the client read it."""
-    keys = call.features.keys
-    key = _full_key(call, body.key)
-    if body.value is None:
-        revision, is_done = await keys.drop(DropKey(key, cas=body.revision))
-    else:
-        before = call.reads.catalog.keys.find(key)
-        flags = 0 if before is None else before.flags
-        command = PutKey(key, body.value.encode(), flags=flags, cas=body.revision)
-        revision, is_done = await keys.put(command)
-
-    if not is_done:
-        raise Rejected(
-            f"The key {body.key!r} has changed since it was read. Read it again and retry."
-        )
-    return json_response(Done(revision))
-
-
 async def identities(call: Call) -> Response:
-    state = await call.features.identities.handle(AccessRequest("list"))
+    listing = await call.features.identities.listing()
     summaries = [
         IdentitySummary(
             identity.name,
@@ -407,10 +324,11 @@ async def identities(call: Call) -> Response:
             identity.ends_in_ms,
             identity.instances,
             identity.is_expired,
+            tokens,
         )
-        for identity in state.identities
+        for identity, tokens in listing.identities
     ]
-    return json_response(IdentitiesResponse(summaries))
+    return json_response(IdentitiesResponse(summaries, listing.is_current))
 
 
 async def audit(call: Call) -> Response:

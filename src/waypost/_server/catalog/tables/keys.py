@@ -127,6 +127,25 @@ class KeyTable:
                 break
         return parts
 
+    def namespaces(self) -> list[str]:
+        """Return the namespaces that have keys, in key order. "" stands for no namespace."""
+        found: list[str] = []
+        start = ""
+        while (key := self._first_key_from(start)) is not None:
+            namespace = key.partition("/")[0]
+            found.append(namespace)
+            # "0" is the character after "/", so this skips the rest of the namespace.
+            start = f"{namespace}0"
+        return found
+
+    def _first_key_from(self, start: str) -> str | None:
+        number = self._first_chunk_for(start)
+        for chunk in self._chunks[number : number + 2]:
+            at = bisect_left(chunk, start, key=_key_of)
+            if at < len(chunk):
+                return chunk[at].key
+        return None
+
     def held_by(self, holder: str) -> list[str]:
         """Return the sorted keys that a lock session holds."""
         return sorted(self._held.get(holder, ()))

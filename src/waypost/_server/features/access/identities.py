@@ -10,8 +10,12 @@ While an open registry has no admin, any client may call these operations. This 
 admin is created.
 """
 
+import asyncio
+import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
+
+import msgspec
 
 from waypost._protocol.access.identities import IMPLIED, Grants, Identity
 from waypost._protocol.access.identity_validation import (
@@ -51,14 +55,33 @@ from waypost._server.registry.auth.principals import (
     identity_grants,
     visible_identities,
 )
-from waypost._server.registry.auth.token_expiry import ends_in_ms
+from waypost._server.registry.auth.token_expiry import ends_in_ms, left_ms
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
-from waypost.errors import Denied, Invalid, Rejected, shortened
+from waypost.errors import Denied, Invalid, Rejected, Unavailable, shortened
 
 _ONE_MINUTE_MS: Final = 60_000
+_CATCH_UP_S: Final = 1.0
+"""How long a listing waits for the quorum before it shows what this node knows."""
+
+
+class TokenView(msgspec.Struct, frozen=True):
+    """One valid token of an identity."""
+
+    holder: str
+    """The machine or the deployer that obtained the token, which is empty for any other token."""
+    ends_in_ms: int
+    """The time until the token expires or a rotation ends it, or -1 for never."""
+
+
+class Listing(NamedTuple):
+    """The identities that the principal may see, each with its tokens."""
+
+    identities: list[tuple[IdentityView, list[TokenView]]]
+    is_current: bool
+    """Whether a quorum has confirmed that no change is missing."""
 
 
 class _Result(NamedTuple):
@@ -103,6 +126,27 @@ class IdentityOperations:
 
         result = await self._perform(request)
         return self._state_after(request, result)
+
+    async def listing(self) -> Listing:
+        """List the identities for display. Unlike ``handle``, this works without a quorum."""
+        self._require_admin(or_viewer=True)
+        is_current = False
+        if not self._node.freshness.is_cut_off():
+            with contextlib.suppress(TimeoutError, Unavailable):
+                async with asyncio.timeout(_CATCH_UP_S):
+                    await self._catch_up()
+                    is_current = True
+        self._require_admin(or_viewer=True)  # The first check may have used stale data.
+
+        views = self._state_after(AccessRequest("list"), _Result()).identities
+        return Listing([(view, self._tokens_of(view.name)) for view in views], is_current)
+
+    def _tokens_of(self, name: str) -> list[TokenView]:
+        identity = self._node.catalog.identities.by_name.get(name)
+        return [
+            TokenView(credential.holder, left_ms(self._node, credential.until_ms) or -1)
+            for credential in (() if identity is None else identity.credentials)
+        ]
 
     async def _catch_up(self) -> None:
         """Wait until the catalog is up to date, and reload the current principal's grants."""
@@ -383,14 +427,14 @@ class IdentityOperations:
             )
 
     def _view(self, identity: Identity) -> IdentityView:
-        left_ms = ends_in_ms(self._node, identity)
+        remaining_ms = ends_in_ms(self._node, identity)
         return IdentityView(
             name=identity.name,
             grants=visible_identities(self._node).grants_of(identity.grants),
             tokens=len(identity.credentials),
-            ends_in_ms=left_ms,
+            ends_in_ms=remaining_ms,
             instances=self._node.catalog.owners.total_of(identity.name).instances,
-            is_expired=not left_ms and bool(identity.expired),
+            is_expired=not remaining_ms and bool(identity.expired),
             holders=_holders_of(identity),
         )
 

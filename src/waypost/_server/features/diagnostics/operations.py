@@ -69,7 +69,7 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
 from waypost.model import Query, namespace_of
 
-_NAMESPACES_MAX: Final = 1_000
+NAMESPACES_MAX: Final = 1_000
 """The number of namespaces in the overview. A longer list would be useless in a menu."""
 
 
@@ -222,7 +222,7 @@ class Diagnostics:
             splits=splits,
             with_bad_calls=totals.with_bad_calls if has_reports else None,
             without_reports=totals.without_reports,
-            namespaces=sorted(namespaces)[:_NAMESPACES_MAX],
+            namespaces=sorted(namespaces)[:NAMESPACES_MAX],
             routes=await self.routes(namespace) if limit else [],
         )
 

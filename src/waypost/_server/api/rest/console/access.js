@@ -1,22 +1,59 @@
 // The access page, which lists identities and the audit log. Tokens can only be created with the CLI.
 
-import { get } from "./api.js";
+import { get, session } from "./api.js";
 import { h } from "./dom.js";
 import { card, cursorPager, PAGE_SIZE, paged, table, time } from "./parts.js";
-import { t } from "./words.js";
+import { t, timeText } from "./words.js";
 
 export const title = () => t("Tokens and audit", "令牌与审计");
-export const EVERY_MS = 60000;
+export const EVERY_MS = 3000;
+
+const TOKENS_SHOWN = 8;
+// The node reads a whole day of its audit log for each request, so a slow read is repeated less often.
+const AUDIT_PAUSE_FACTOR = 50;
+const AUDIT_PAUSE_MS_MAX = 60000;
+let lastAudit = null;
+
+/** Returns a page of the audit log with the time when it was read, or else the reason why it cannot be read. */
+async function readAudit(skipped) {
+  const [request, readMs] = [JSON.stringify([session.name, session.grants, skipped]), Date.now()];
+  if (lastAudit?.request === request && readMs < lastAudit.dueMs) return lastAudit;
+  try {
+    const { lines } = await get("audit", { offset: skipped, limit: PAGE_SIZE + 1 }); // An extra line shows that more follow.
+    const dueMs = readMs + Math.min(AUDIT_PAUSE_MS_MAX, AUDIT_PAUSE_FACTOR * (Date.now() - readMs));
+    lastAudit = { request, lines, readMs, dueMs };
+    return lastAudit;
+  } catch (error) {
+    return { lines: [], problem: error.message };
+  }
+}
+
+/** Describes the tokens that have a holder or end before the identity's last one, soonest first. */
+function tokenNotes({ valid_tokens: tokens, ends_in_ms: lastMs }) {
+  // The two times are computed one after the other.
+  const endsEarly = ({ ends_in_ms: ms }) => ms > 0 && (lastMs < 0 || ms < lastMs - 1000);
+  const note = (token) => {
+    const end = timeText(Date.now() + token.ends_in_ms);
+    const holder = token.holder ? t(`held by ${token.holder}`, `由 ${token.holder} 持有`) : t("an earlier token", "旧令牌");
+    return h("small", holder, endsEarly(token) && t(` ends at ${end}`, `，${end} 到期`));
+  };
+  const notable = [
+    ...tokens.filter(endsEarly).sort((one, other) => one.ends_in_ms - other.ends_in_ms),
+    ...tokens.filter((each) => each.holder && !endsEarly(each)),
+  ];
+  const more = notable.length - TOKENS_SHOWN;
+  return [notable.slice(0, TOKENS_SHOWN).map(note), more > 0 && h("small", t(`and ${more} more`, `另有 ${more} 个`))];
+}
 
 export async function show({ skipped }, { status }) {
   // Both requests need the same grant. In this order, the page always shows the error that names it.
-  const { identities } = await get("identities");
-  const { lines } = await get("audit", { offset: skipped, limit: PAGE_SIZE + 1 }); // An extra line shows that more follow.
+  const { identities, is_current: isCurrent } = await get("identities");
+  const { lines, readMs, problem } = await readAudit(skipped);
   const [listed, pager] = paged(identities, "offset", 20);
   const identity = (each) => [
     each.name,
     each.may,
-    each.tokens,
+    [each.tokens, tokenNotes(each)],
     each.ends_in_ms > 0
       ? time(Date.now() + each.ends_in_ms)
       : each.ends_in_ms < 0
@@ -41,6 +78,14 @@ export async function show({ skipped }, { status }) {
   ];
   return [
     h("h1", title()),
+    !isCurrent &&
+      h(
+        "p.verdict.warn",
+        t(
+          `Node ${status.node} cannot confirm this page with a quorum. It shows what the node last knew, so recent changes may be missing.`,
+          `节点 ${status.node} 无法向多数派确认此页面。以下是该节点最后已知的内容，可能缺少最近的更改。`,
+        ),
+      ),
     status.mode !== "enforced" &&
       h(
         "p.verdict",
@@ -67,7 +112,8 @@ export async function show({ skipped }, { status }) {
     ),
     card(
       t("Recent authenticated writes", "最近凭令牌进行的写入"),
-      table(
+      problem ? h("p.bad", problem) : h("p.soft", t("Read at ", "读取于 "), time(readMs)),
+      !problem && table(
         [{ text: t("Time", "时间"), kind: "narrow" }, { text: t("Actor", "操作者"), kind: "subject" }, t("Action", "操作")],
         lines.slice(0, PAGE_SIZE).map(line),
         t("This node has recorded no authenticated writes in the last 24 hours.", "最近一天内此节点没有记录。"),

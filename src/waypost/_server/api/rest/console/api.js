@@ -11,8 +11,8 @@ const covers = (patterns, name) =>
 const coversFull = (patterns, name) => covers(patterns.map((each) => each.replace(/^\*(?=\/)/, () => name.split("/")[0])), name);
 const fullService = (name) => (name.includes("/") ? name : `/${name}`);
 const coversService = (patterns, name) => coversFull(patterns.map(fullService), fullService(name));
-const coversKey = ({ keys, namespace }, key) =>
-  coversFull(keys.map((each) => (each.startsWith("*/") ? each : `${namespace}/${each}`)), `${keyNamespace()}/${key}`);
+const coversKey = ({ keys, namespace }, fullKey) =>
+  coversFull(keys.map((each) => (each.startsWith("*/") ? each : `${namespace}/${each}`)), fullKey);
 const isAdmin = () => !session.grants || session.grants.admin;
 
 /** The user's permissions, for hiding controls. The node still checks every request. */
@@ -25,8 +25,8 @@ export const may = {
   view: () => isAdmin() || session.grants.viewer,
   viewCluster: () => isAdmin() || (session.grants.viewer && !session.grants.namespace),
   readKeys: () => may.writeKeys() || session.grants.keys_read.length > 0,
-  /** Write the given key, or any key at all if none is given. */
-  writeKeys: (key) => isAdmin() || (key ? coversKey(session.grants, key) : session.grants.keys.length > 0),
+  /** Write the given key of a namespace, or any key at all if none is given. */
+  writeKeys: (key, inNamespace) => isAdmin() || (key ? coversKey(session.grants, `${inNamespace}/${key}`) : session.grants.keys.length > 0),
 };
 
 /** Returns the secret without which the session cookie is useless. Other ports of this host get only the cookie. */
@@ -99,7 +99,7 @@ export function namespace() {
   return selected === ALL_NAMESPACES ? "" : selected;
 }
 
-/** Returns the one namespace whose keys are shown, or "" for the keys without a namespace. */
+/** Returns the namespace of a new key, or "" for none. */
 export const keyNamespace = () => (namespace() || session.grants?.namespace || "").replace(NO_NAMESPACE, "");
 
 /** Returns the current view and its parameters. They are kept in the URL, so they survive a reload. */

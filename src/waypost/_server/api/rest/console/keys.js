@@ -1,28 +1,62 @@
 // The key-value page, which lists and edits keys and shows their lock holders.
 
-import { get, keyNamespace, may, send } from "./api.js";
+import { ALL_NAMESPACES, get, keyNamespace, may, NO_NAMESPACE, namespace, send } from "./api.js";
 import { h } from "./dom.js";
 import { button, confirm, cursorPager, field, PAGE_SIZE, table } from "./parts.js";
-import { t } from "./words.js";
+import { bytesText, t } from "./words.js";
 
 export const title = () => t("Keys", "键值与锁");
 export const EVERY_MS = 5000;
 
-const change = (body) => send("POST", `api/v1/keys?namespace=${encodeURIComponent(keyNamespace())}`, body);
+const PREVIEW_CHARS = 200;
+
+// An empty namespace would select that of the token.
+const selector = (target) => target.namespace || NO_NAMESPACE;
+const change = (target, body) => send("POST", `api/v1/keys?namespace=${encodeURIComponent(selector(target))}`, body);
+
+function nameOf({ key, namespace: name }) {
+  return name ? t(`${key} in the namespace ${name}`, `${key}（命名空间 ${name}）`) : t(`${key} without a namespace`, `${key}（无命名空间）`);
+}
+
+function lockText({ locked_by: session, holder }) {
+  if (!session) return "";
+  if (!holder) return t(`locked by an identity that you may not see (session ${session})`, `被你无权查看的身份锁定（会话 ${session}）`);
+  const details = [
+    holder.identity ? t(`identity ${holder.identity}`, `身份 ${holder.identity}`) : t("no token", "没有令牌"),
+    holder.machine && t(`machine ${holder.machine}`, `机器 ${holder.machine}`),
+    t(`session ${session}`, `会话 ${session}`),
+  ].filter(Boolean).join(", ");
+  const name = holder.name || t("an unnamed session", "未命名的会话");
+  return t(`locked by ${name} (${details})`, `被 ${name} 锁定（${details}）`);
+}
+
+function preview({ value, bytes }) {
+  if (value === null) return h("small", bytesText(bytes));
+  const characters = [...value];
+  return h("pre", characters.length > PREVIEW_CHARS ? `${characters.slice(0, PREVIEW_CHARS).join("")}…` : value);
+}
 
 export async function show({ prefix, after }) {
-  const { keys, has_more } = await get("keys", { namespace: keyNamespace(), prefix, after, limit: PAGE_SIZE });
-  const row = (each) => [
-    [each.key, each.locked_by && h("small", t(`locked by session ${each.locked_by}`, `持锁会话 ${each.locked_by}`))],
-    each.value === null
-      ? h("small", `${each.bytes} ${t("bytes", "字节")}`)
-      : h("pre", each.value.length > 200 ? `${each.value.slice(0, 200)}…` : each.value),
-    may.writeKeys(each.key) && h(
-      "div.row",
-      each.value !== null && button(t("Edit", "编辑"), () => edit(each)),
-      button(t("Delete", "删除"), () => remove(each)),
-    ),
-  ];
+  const isAll = !namespace();
+  const home = { namespace: keyNamespace() };
+  const { keys, has_more } = await get("keys", { namespace: isAll ? ALL_NAMESPACES : selector(home), prefix, after, limit: PAGE_SIZE });
+  const row = (each) => {
+    const mayWrite = may.writeKeys(each.key, each.namespace);
+    return [
+      [
+        each.key,
+        isAll && each.namespace && h("small", t(`in the namespace ${each.namespace}`, `命名空间 ${each.namespace}`)),
+        each.locked_by && h("small", lockText(each)),
+      ],
+      preview(each),
+      h(
+        "div.row",
+        button(mayWrite ? t("Edit", "编辑") : t("View", "查看"), () => open(each, mayWrite)),
+        mayWrite && button(t("Delete", "删除"), () => remove(each)),
+      ),
+    ];
+  };
+  const last = keys.at(-1);
   return [
     h("h1", title()),
     h(
@@ -30,35 +64,99 @@ export async function show({ prefix, after }) {
       h(
         "div.row.filters",
         field("prefix", t("Prefix", "前缀")),
-        may.writeKeys() && button(t("New key", "新建键"), () => edit({ key: prefix, revision: 0 })),
+        may.writeKeys() && button(t("New key", "新建键"), () => create(home, prefix)),
       ),
       table(
         [t("Key", "键"), t("Value", "值"), { text: t("Actions", "操作"), kind: "narrow" }],
         keys.map(row),
-        t("No keys found that you have permission to read.", "没有你有权读取的键。"),
+        emptyText(prefix, after),
       ),
-      cursorPager("after", after, has_more && keys.at(-1).key),
+      cursorPager("after", after, has_more && (isAll ? `${last.namespace}/${last.key}` : last.key)),
     ),
   ];
 }
 
-function edit({ key, value, revision }) {
+function emptyText(prefix, after) {
+  if (after) return t("No further keys.", "没有更多的键。");
+  if (!prefix) return t("No keys found that you have permission to read.", "没有你有权读取的键。");
+  return t(
+    `No key that you may read starts with "${prefix}". A prefix is case-sensitive, and has no wildcards and no namespace.`,
+    `没有你有权读取且以“${prefix}”开头的键。前缀区分大小写，不含通配符和命名空间。`,
+  );
+}
+
+const valueField = (value) => h("label", t("Value", "值"), h("textarea", { name: "value", rows: 6 }, value));
+
+function create(home, prefix) {
   confirm(
     t("Save", "保存"),
-    revision ? key : t("a new key", "新键"),
+    nameOf({ ...home, key: t("a new key", "新键") }),
+    t("Watchers receive the value immediately. Saving fails if the key exists.", "订阅者会立即收到此值。如果此键已存在，则不会保存。"),
+    ({ key, value }) => change(home, { key, value: value.replaceAll("\r\n", "\n"), revision: 0 }),
+    h("label", t("Key", "键"), h("input", { name: "key", value: prefix, required: true })),
+    valueField(""),
+  );
+}
+
+/** Shows a key's whole value, which a listing may omit, and lets the user edit it if no byte would be lost. */
+async function open(listed, mayWrite) {
+  const page = location.hash;
+  let whole;
+  let problem = t("This key has been deleted.", "此键已被删除。");
+  try {
+    [whole] = (await get("keys", { namespace: selector(listed), key: listed.key })).keys;
+  } catch (error) {
+    problem = error.message;
+  }
+  if (page !== location.hash || document.querySelector("dialog").open) return; // The user has moved on.
+  if (!whole) return view(listed, h("p.bad", { role: "alert" }, problem));
+
+  if (whole.value === null) {
+    const note = t("This value is not UTF-8 text, so it is shown in Base64 and cannot be edited here.", "此值不是 UTF-8 文本，因此以 Base64 显示，且无法在此编辑。");
+    return view(whole, h("p", note), wholeValue(whole.base64));
+  }
+  if (!mayWrite) return view(whole, wholeValue(whole.value));
+
+  // A text area turns every line ending into LF, which can be undone only if they were all alike.
+  const endings = [...new Set(whole.value.match(/\r\n|\r|\n/g))];
+  if (endings.length <= 1) return edit(whole, endings[0] ?? "\n");
+  const note = t(
+    "This value mixes line endings, which a browser cannot preserve. Change it with the HTTP API.",
+    "此值混用了多种换行符，浏览器无法保留。请通过 HTTP API 修改。",
+  );
+  return view(whole, h("p", note), wholeValue(whole.value));
+}
+
+const wholeValue = (text) => h("label", t("Value", "值"), h("textarea", { readonly: true, rows: 12 }, text));
+
+function view(target, ...content) {
+  const dialog = document.querySelector("dialog");
+  const close = button(t("Close", "关闭"), () => dialog.close());
+  dialog.replaceChildren(h("form", h("h2", { id: "question" }, nameOf(target)), content, h("div.row", close)));
+  dialog.showModal();
+}
+
+function edit(target, lineEnding) {
+  const { key, revision } = target;
+  confirm(
+    t("Save", "保存"),
+    nameOf(target),
     t(
       "Watchers receive the new value immediately. Saving fails if the key has changed since it was loaded.",
       "订阅者会立即收到新值。如果期间已有人改动此键，则不会保存。",
     ),
-    (form) => change({ key, ...form, revision }),
-    !revision && h("label", t("Key", "键"), h("input", { name: "key", value: key, required: true })),
-    h("label", t("Value", "值"), h("textarea", { name: "value", rows: 6 }, value)),
+    ({ value }) => change(target, { key, value: value.replace(/\r?\n/g, lineEnding), revision }),
+    target.locked_by && h("p.warn", lockText(target)),
+    valueField(target.value),
   );
 }
 
-function remove({ key, revision }) {
+function remove(target) {
   const effect = t("The key and any lock on it will be permanently deleted.", "它的值和锁都将被永久删除。");
-  confirm(t("Delete", "删除"), key, effect, () =>
-    change({ key, value: null, revision }),
+  confirm(
+    t("Delete", "删除"),
+    nameOf(target),
+    [effect, target.locked_by && h("strong", t(` It is ${lockText(target)}.`, `此键${lockText(target)}。`))],
+    () => change(target, { key: target.key, value: null, revision: target.revision }),
   );
 }

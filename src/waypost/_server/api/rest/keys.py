@@ -1,0 +1,145 @@
+"""Handlers that list and change the keys of the key-value store."""
+
+from base64 import b64encode
+from typing import Annotated, Final
+
+import msgspec
+
+from waypost._protocol.access.key_names import full_key, quoted_key, short_key
+from waypost._protocol.native.commands import DropKey, PutKey
+from waypost._server.api.http_server.app import Response
+from waypost._server.api.rest.bodies import Done
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.console_handlers import LISTED_MAX
+from waypost._server.api.rest.handlers import json_response
+from waypost._server.catalog.tables.keys import Pair
+from waypost._server.features.keys import LockHolder
+from waypost._server.runtime.chunking import cooperatively
+from waypost.errors import Rejected
+from waypost.model import Revision, validate_namespace
+
+VALUE_BYTES_SHOWN: Final = 16_384
+"""The maximum size of a value that is included in a key listing.
+
+With this limit, a full listing contains at most about 3 MiB of values.
+"""
+_ALL_NAMESPACES: Final = "*"
+
+
+class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A key and its new value. A null value deletes the key."""
+
+    key: Annotated[str, msgspec.Meta(min_length=1)]
+    value: str | None
+    revision: Annotated[int, msgspec.Meta(ge=0, lt=10**18)]
+    """The key's expected current revision, or 0 for a new key."""
+
+
+class KeyView(msgspec.Struct, frozen=True):
+    """A key with its value and lock holder."""
+
+    key: str
+    namespace: str
+    """The key's namespace, which is empty if it has none."""
+    value: str | None
+    """The key's value, or None if it is not valid UTF-8 or is too long for a listing."""
+    base64: str | None
+    """The value in Base64, if it is not valid UTF-8 and the request names the `key`."""
+    bytes: int
+    revision: Revision
+    locked_by: str
+    """The id of the lock session that holds the key, which is empty if the key is not locked."""
+    holder: LockHolder | None
+    """Who holds the lock. It is None without a lock, or if the token may not see that identity."""
+
+
+class KeysResponse(msgspec.Struct, frozen=True):
+    """The first keys that match a prefix."""
+
+    keys: list[KeyView]
+    has_more: bool
+
+
+async def list_keys(call: Call) -> Response:
+    """Return one page of the key-value store, or one key with its whole value."""
+    keys = call.features.keys
+    if name := call.query.one("key"):
+        key = full_key(name, _namespace(call))
+        keys.note_read(key)
+        pair = call.reads.catalog.keys.find(key)
+        found = [] if pair is None else [_view(call, pair, is_whole=True)]
+        return json_response(KeysResponse(found, has_more=False))
+
+    after = call.query.one("after")
+    if call.query.one("namespace") == _ALL_NAMESPACES:
+        namespaces = await keys.namespaces()
+    else:
+        namespaces = [_namespace(call)]
+        after = full_key(after, namespaces[0])
+    limit = min(call.query.number("limit", LISTED_MAX), LISTED_MAX)
+
+    views = list[KeyView]()
+    async for namespace in cooperatively(namespaces):
+        prefix = full_key(call.query.one("prefix"), namespace)
+        keys.note_read(prefix)
+        async for chunk in cooperatively(call.reads.catalog.keys.chunks_under(prefix)):
+            for pair in chunk:
+                if pair.key <= after:
+                    continue
+                if len(views) == limit:
+                    return json_response(KeysResponse(views, has_more=True))
+                views.append(_view(call, pair, is_whole=False))
+
+    return json_response(KeysResponse(views, has_more=False))
+
+
+async def change_key(call: Call, body: KeyBody) -> Response:
+    """Set or delete a key, unless it has changed since the client read it."""
+    keys = call.features.keys
+    key = full_key(body.key, _namespace(call))
+    if body.value is None:
+        revision, is_done = await keys.drop(DropKey(key, cas=body.revision))
+    else:
+        # The client may have read the key on a node that is ahead, where it has other flags.
+        if body.revision > call.reads.catalog.keys.revision:
+            await call.reads.barrier()
+        before = call.reads.catalog.keys.find(key)
+        flags = 0 if before is None else before.flags
+        command = PutKey(key, body.value.encode(), flags=flags, cas=body.revision)
+        revision, is_done = await keys.put(command)
+
+    if is_done:
+        return json_response(Done(revision))
+    if not body.revision:
+        raise Rejected(f"The key {quoted_key(key)} already exists. Read it, and then change it.")
+    raise Rejected(
+        f"The key {quoted_key(key)} has changed since it was read. Read it again and retry."
+    )
+
+
+def _namespace(call: Call) -> str:
+    """Return the namespace of the query, or else that of the token."""
+    namespace = call.query.one("namespace").lower() or call.request.namespace
+    namespace = namespace.removeprefix("/")  # A lone "/" selects the keys without a namespace.
+    return validate_namespace(namespace) if namespace else ""
+
+
+def _view(call: Call, pair: Pair, *, is_whole: bool) -> KeyView:
+    text = encoded = None
+    if is_whole or len(pair.value) <= VALUE_BYTES_SHOWN:
+        try:
+            text = pair.value.decode()
+        except UnicodeDecodeError:
+            encoded = b64encode(pair.value).decode() if is_whole else None
+
+    namespace, _, name = pair.key.partition("/")
+    return KeyView(
+        key=name,
+        namespace=namespace,
+        value=text,
+        base64=encoded,
+        bytes=len(pair.value),
+        revision=pair.revision,
+        locked_by=short_key(pair.holder),
+        holder=call.features.keys.holder_of(pair),
+    )
