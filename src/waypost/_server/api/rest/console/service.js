@@ -13,6 +13,7 @@ import {
   field,
   filters,
   instanceLink,
+  isUsable,
   paged,
   problemList,
   reasonOf,
@@ -31,7 +32,7 @@ const PAGE_SIZE = 20; // The history below the list should stay within reach.
 const COLORS = 6; // The number of version colors in style.css.
 const inOrder = new Intl.Collator("en", { numeric: true }).compare;
 
-export const title = () => place().service;
+export const title = () => place().service || t("Service", "服务");
 
 export async function show({ service, at, before, minutes = "15", ...others }, { status }) {
   const [path, { health, ...wanted }] = [inPath(service), conditions(others)];
@@ -49,6 +50,7 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
     pageOfChanges({ service, before }),
     !at && spillOverCard(service),
   ]);
+  if (!at && isUnknown(now.details, split)) return [h("h1", service), unknownNote(service), card(t("History", "历史"), changes)];
   const versions = versionsOf(now, traffic, split);
   const versionTone = (name) => versions.find((each) => each.name === name)?.tone ?? "soft";
   const [rollout, consumers] = [await rolloutCard(split, traffic.routes ?? []), consumerCard(traffic)];
@@ -79,7 +81,16 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
   ];
 }
 
-const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
+/** Returns true if the registry holds nothing under a name but, perhaps, its history. */
+const isUnknown = ({ health, declared }, { shares, rollout }) =>
+  health.state === "absent" && !declared && !rollout && Object.keys(shares).length === 0;
+
+const unknownNote = (service) =>
+  h(
+    "p.verdict",
+    t(`No service named ${service} is registered or declared. Check the name. `, `没有名为 ${service} 的已注册或已声明服务。请检查名称。`),
+    h("a", { href: link("overview") }, t("Show all services", "查看全部服务")),
+  );
 
 function protectionLine({ service, setting, is_enforced: isEnforced, unprotected, unconfirmed, outdated, unreported, bypasses, callers }) {
   const hasBypass = bypasses?.length > 0;

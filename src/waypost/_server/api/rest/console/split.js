@@ -1,7 +1,7 @@
 // The cards of a service's versions, its split and its rollout, with their controls.
 
 import { get, inPath, may, send } from "./api.js";
-import { failuresText, figureCells, figureHeadings, hidesCalls, latencyText, percentText, sourcesText } from "./figures.js";
+import { figureCells, figureHeadings, hidesCalls, latencyText, percentText, sourcesText } from "./figures.js";
 import { h } from "./dom.js";
 import { badge, button, confirm, table } from "./parts.js";
 import { durationText, t } from "./words.js";
@@ -19,31 +19,45 @@ export const splitText = ({ shares }) =>
 /** Returns the state to show for a rollout. "Completed" alone would hide that a version was not measured. */
 export const phaseOf = ({ state, label, limit }) => (state === "running" && !limit ? "waiting" : label.replace(" ", "_") || state);
 
+/** Returns the percentage of the reported calls by version. It is empty if the reports cannot tell. */
+function actualShares(versions) {
+  const measured = versions.map((each) => each.figures).filter(Boolean);
+  const total = measured.reduce((sum, each) => sum + each.requests, 0);
+  // A caller reports its calls to every version, but a provider reports only its own.
+  const hasCallers = measured.some(({ sources }) => sources.some((each) => each !== "provider"));
+  if (!total || (!hasCallers && versions.some((each) => each.usable && !each.figures))) return new Map();
+  return new Map(versions.map(({ name, figures }) => [name, (100 * (figures?.requests ?? 0)) / total]));
+}
+
 /** `versions` lists { name, tone, usable, instances, figures }, with { verdict, share, why } for a running version. */
 export function splitCard(split, versions) {
   const hasSplit = Object.keys(split.shares).length > 0;
   const listed = versions.filter((each) => each.instances || each.figures || Object.hasOwn(split.shares, each.name));
+  const actual = actualShares(listed);
   const row = ({ name, tone, usable, instances, figures, verdict, share }) => [
     [h(`span.dot.${tone}`), versionText(name)],
     `${usable} / ${instances}`,
     verdict ? shareText(share) : "–",
+    actual.has(name) ? percentText(actual.get(name) / 100) : "–",
     ...figureCells(figures),
   ];
   const headings = [
     t("Version", "版本"),
     { text: t("Usable", "可用实例"), kind: "number" },
-    { text: t("Share", "份额"), kind: "number" },
+    { text: t("Wanted", "期望份额"), kind: "number" },
+    { text: t("Actual", "实际份额"), kind: "number" },
     ...figureHeadings(),
   ];
   const shared = listed.filter((each) => each.share);
   const mayEdit = may.operate(split.service) && !isActive(split.rollout);
+  const mayRoute = mayEdit && listed.some((each) => each.instances);
   return h(
     "section.split",
     h(
       "div.row.filters",
       h("h2", t("Versions", "版本")),
-      mayEdit && button(t("Start rollout", "开始发布"), () => start(split, listed)),
-      mayEdit && button(t("Set split", "设置分流"), () => edit(split, listed)),
+      mayRoute && button(t("Start rollout", "开始发布"), () => start(split, listed)),
+      mayRoute && button(t("Set split", "设置分流"), () => edit(split, listed)),
       mayEdit && hasSplit && button(t("Remove split", "取消分流"), () => remove(split)),
     ),
     shared.length > 0 &&
@@ -52,6 +66,14 @@ export function splitCard(split, versions) {
         shared.map(({ share, tone }) => h(`span.${tone}`, { style: `flex: ${share}` })),
       ),
     table(headings, listed.map(row), t("No instances.", "没有实例。")),
+    actual.size > 1 &&
+      h(
+        "small",
+        t(
+          "Actual is the share of the calls reported in the last 30 seconds. Callers avoid instances that fail, whatever share is wanted.",
+          "实际份额按最近 30 秒内上报的调用计算。无论期望份额是多少，调用方都会避开出错的实例。",
+        ),
+      ),
     h(
       "div.reasons",
       listed.map(
@@ -65,17 +87,28 @@ export function splitCard(split, versions) {
   );
 }
 
-function edit({ service, shares }, versions) {
+/** Sends a change, unless the split or the rollout is no longer the one for which the dialog was opened. */
+async function change(split, method, collection, body) {
+  const essence = ({ shares, rollout, rejected }) => JSON.stringify([shares, rollout?.started_ms, rejected]);
+  if (essence(await send("GET", pathOf(split.service, "splits"))) !== essence(split))
+    throw new Error(
+      t("The split or the rollout has changed. Close the dialog to see the new state.", "分流或发布已发生变化。请关闭对话框查看最新状态。"),
+    );
+  return send(method, pathOf(split.service, collection), body);
+}
+
+function edit(split, versions) {
+  const { service, shares, rejected } = split;
   const current = new Map(Object.entries(shares));
   const input = ({ name }, at) =>
     h(
       "label",
-      t(`Share of ${versionText(name)} (%)`, `${versionText(name)} 的份额（%）`),
+      h("span", t(`Share of ${versionText(name)} (%) `, `${versionText(name)} 的份额（%）`), rejected.includes(name) && badge("rejected")),
       h("input", { name: `share-${at}`, type: "number", min: 0, max: 100, step: "any", value: current.get(name) }),
     );
   const save = (form) => {
     const entered = versions.map(({ name }, at) => [name, Number(form[`share-${at}`])]);
-    return send("PUT", pathOf(service, "splits"), {
+    return change(split, "PUT", "splits", {
       shares: Object.fromEntries(entered.filter(([, share]) => share > 0)),
     });
   };
@@ -91,16 +124,19 @@ function edit({ service, shares }, versions) {
   );
 }
 
-const remove = ({ service }) =>
+const remove = (split) =>
   confirm(
     t("Remove split", "取消分流"),
-    service,
+    `${split.service} (${splitText(split)})`,
     t("Calls will follow the instances of all accepted versions.", "调用将按实例分配到所有已接受的版本。"),
-    () => send("DELETE", pathOf(service, "splits")),
+    () => change(split, "DELETE", "splits"),
   );
 
-function start({ service }, versions) {
-  const names = versions.map((each) => each.name).filter(Boolean);
+function start(split, versions) {
+  const { service, rejected } = split;
+  const names = versions.filter((each) => each.name && each.instances).map((each) => each.name);
+  // If the newest version is rejected, the next one is older, and no better a proposal.
+  const proposed = names.length > 1 && !rejected.includes(names.at(-1)) && names.at(-1);
   const field = (text, name, attributes) => h("label", text, h("input", { name, ...attributes }));
   // An empty field is not sent, so its placeholder only shows the default of the node.
   const number = (text, name, placeholder) => field(text, name, { type: "number", min: 0, step: "any", placeholder });
@@ -125,8 +161,9 @@ function start({ service }, versions) {
       "The version becomes a canary, whose share grows step by step. The registry rejects it if it is worse than the old version. This removes any split.",
       "该版本将成为金丝雀，其份额逐步增加。如果它比旧版本差，注册中心会拒绝它。现有的分流会被取消。",
     ),
-    (form) => send("PUT", pathOf(service, "rollouts"), bodyOf(form)),
-    field(t("New version", "新版本"), "version", { required: true, value: names.length > 1 && names.at(-1) }),
+    async (form) => (await change(split, "PUT", "rollouts", bodyOf(form))).warning || null,
+    field(t("New version", "新版本"), "version", { required: true, value: proposed }),
+    ...(rejected.length ? [h("p", badge("rejected"), rejected.map(versionText).join(", "))] : []),
     h(
       "div.fields",
       field(t("Steps (%)", "各步份额（%）"), "steps", { placeholder: "5, 25, 50", pattern: "[0-9., ]+" }),
@@ -187,17 +224,20 @@ export async function rolloutCard({ service, rollout }, routes) {
       status.steps.map((share, at) => step(status, share, at)),
     ),
     why && h(`p.verdict.${phase}`, why),
-    phase === "rolled_back" &&
-      routes
-        .filter((each) => each.route && each.version === version)
-        .slice(0, 3)
-        .map((each) => h("p", h("code", each.route), `: ${failuresText(each)}`)),
+    phase === "rolled_back" && failedRoutes(rollout, routes),
     waiting && h("p.verdict.soft", waiting),
     warning && h("p.verdict.warn", warning),
     status.new && status.has_begun && comparison(status),
     status.evidence && h("p", status.evidence),
     h("small", notes.filter(Boolean).join(" · ")),
   );
+}
+
+/** Names the routes that failed during a rollout. Their counts keep growing after it, so only the verdict has figures. */
+function failedRoutes({ version, started_ms, since_ms }, routes) {
+  const failed = routes.filter((each) => each.route && each.version === version && each.first_ms <= since_ms && each.last_ms >= started_ms);
+  const names = failed.slice(0, 3).map((each, at) => [at > 0 && ", ", h("code", each.route)]);
+  return failed.length > 0 && h("p", t("Failed before the rollback: ", "回滚前失败的路由："), names, failed.length > 3 && ", …");
 }
 
 function step(status, share, at) {
@@ -232,13 +272,13 @@ function comparison({ version, new: fresh, old }) {
   );
 }
 
-function controls(service, { state, version, on_failure }) {
+function controls(service, { state, version, started_ms, on_failure }) {
   if (!may.operate(service) || !isActive({ state })) return null;
   const path = pathOf(service, "rollouts");
   async function submit(name) {
     // A promotion that names its version overrules a rejection, which the open dialog may have hidden.
     const latest = await send("GET", path);
-    if (latest.version !== version || !isActive(latest))
+    if (latest.version !== version || latest.started_ms !== started_ms || !isActive(latest))
       throw new Error(t("This rollout has ended. Close the dialog to see its result.", "此次发布已结束。请关闭对话框查看结果。"));
     return send("POST", path, { action: name, version });
   }
