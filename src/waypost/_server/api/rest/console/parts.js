@@ -196,6 +196,14 @@ export function field(name, label, attributes = {}) {
   return h("label", label, h("input", { name, value: place()[name], oninput, ...attributes }));
 }
 
+/** Creates an input for a local time. The URL has it in UTC, so that a link opens the same moment everywhere. */
+export function timeField(name, label) {
+  const moment = new Date(place()[name]);
+  const value = new Date(moment - moment.getTimezoneOffset() * 60000).toJSON()?.slice(0, 19);
+  const oninput = (event) => amendPlace({ [name]: new Date(event.target.value).toJSON(), ...FIRST_PAGE });
+  return field(name, label, { type: "datetime-local", step: 1, value, oninput });
+}
+
 export function choice(name, label, options, chosen = place()[name] ?? "") {
   const oninput = (event) => amendPlace({ [name]: event.target.value, ...FIRST_PAGE });
   const option = ([value, text]) => h("option", { value, selected: value === chosen }, text);
