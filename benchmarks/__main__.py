@@ -21,6 +21,7 @@ checks    the cost and the failure detection time of 10,000 health checks
 agents    the cost of an agent, and 200 agent sessions while the leader and an agent are killed
 apis      reads through the Consul API, and the cost of thousands of idle blocking queries
 stalls    the longest event loop iteration of every operation, with 50,000 instances
+search    the response time of a search of 2,000 services with 100,000 instances
 blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
@@ -67,6 +68,7 @@ NAMES = (
     "checks",
     "agents",
     "stalls",
+    "search",
     "blocking_queries",
     "micro",
     "overload",

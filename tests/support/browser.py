@@ -26,6 +26,7 @@ VIEWS = (
     "balancing?service=orders",
     "keys",
     "access",
+    "search?text=orders",
 )
 AXE = "axe-core@4.10.3"
 expect.set_options(timeout=TIMEOUT_S * 1000)

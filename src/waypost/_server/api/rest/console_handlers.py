@@ -27,6 +27,7 @@ from waypost._server.catalog.rows import pack, unpack
 from waypost._server.features.access.identities import TokenView
 from waypost._server.features.diagnostics.failures import failures_of
 from waypost._server.features.diagnostics.history import NOW_MS
+from waypost._server.features.diagnostics.namespace_status import status_in
 from waypost._server.features.diagnostics.operations import NAMESPACES_MAX
 from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.registry.auth.principals import require_request
@@ -161,9 +162,9 @@ async def overview(call: Call) -> Response:
     """Return the cluster members and one page of the services."""
     query = conditions_of(call, "any")
     limit = call.query.number("limit", 50)
-    name = call.query.one("name")
+    name = call.query.one("name").strip()
     order = call.query.choice("order", ORDERS, "health")
-    status = call.registry.status()
+    status = status_in(call.registry, _namespace(call))
     is_unfiltered = query == Query(health="any")
     filters = None if is_unfiltered else query
     offset = call.query.number("offset")

@@ -97,7 +97,7 @@ class PlacementStates:
         applications = list[ApplicationHealth]()
 
         for _, stored in sorted(catalog.applications.items()):
-            if namespace and _namespaces_of(stored.record) != {namespace}:
+            if namespace and namespaces_of(stored.record) != {namespace}:
                 continue
 
             now_ms = self._node.writes.cluster_ms(self._node.clock())
@@ -195,7 +195,8 @@ class PlacementStates:
         return [] if self._node.is_cut_off else self._latest_problems
 
 
-def _namespaces_of(record: ApplicationRecord) -> set[str]:
+def namespaces_of(record: ApplicationRecord) -> set[str]:
+    """Return the namespaces of an application's programs, where "" stands for none."""
     of_programs = {namespace_of(program.service) for program in record.programs.values()}
     return of_programs or {environment_of(record.source)}
 
