@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from waypost._net.ip import is_loopback
-from waypost._protocol.access.credentials import ANYONE
+from waypost._protocol.access.credentials import ANYONE, TOKEN_PREFIX, validate_token
 from waypost._protocol.access.identities import sha256_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.browsers import CONSOLE_HEADER
@@ -36,12 +36,15 @@ _LOGIN_CHARS_MAX: Final = 4_096
 """The maximum length of a pasted text. A connection string with 50 addresses is shorter."""
 _PLAIN_ORIGIN: Final = re.compile(r"http://\[?(.*?)\]?(?::[0-9]+)?")
 """An origin without TLS, such as ``http://[::1]:8500``. The group is the host."""
+_ASSIGNMENT: Final = re.compile(r"\bWAYPOST\s*=", re.IGNORECASE)
+"""The start of an assignment in any shell, after a prefix such as ``export`` or ``$env:``."""
+_WHAT_TO_PASTE: Final = "Paste the line that 'waypost allow' printed, or only its token."
 _NO_TOKEN_HASH: Final = b"?"
 """A token hash that matches no identity."""
 
 
 class LoginBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A token, or a connection string that contains one."""
+    """A token, a connection string that contains one, or a shell line that sets ``WAYPOST``."""
 
     token: Annotated[str, msgspec.Meta(max_length=_LOGIN_CHARS_MAX)]
 
@@ -194,13 +197,45 @@ def _is_from_plain_page(request: Request) -> bool:
 def _hash_of(body: LoginBody) -> bytes:
     """Return the hash of the pasted token.
 
-    The text may be ``TOKEN``, ``waypost://TOKEN@HOSTS`` or ``WAYPOST='waypost://TOKEN@HOSTS'``.
+    The text may be a token or a connection string, with or without quotes, alone or as the value of
+    ``WAYPOST=``, ``export WAYPOST=`` or ``$env:WAYPOST =``.
+
+    Raises:
+        Unauthenticated: The text has no token. The message never quotes the text.
     """
-    # ``parse_connection_string`` is unsafe here: it reads a local file if the text starts with "@".
-    text = body.token.strip().removeprefix("WAYPOST=")
-    text = text.strip("'\"").removeprefix("waypost://")
-    token, _, _addresses = text.rpartition("@")
-    return sha256_of(token or text)
+    value = _ASSIGNMENT.split(body.token, maxsplit=1)[-1]
+    text = value.strip().removesuffix(";").strip("'\"").strip().removeprefix("waypost://")
+    mistake = _mistake_in(text)
+    if mistake:
+        raise Unauthenticated(mistake)
+
+    token = text.rpartition("@")[0] or text
+    if token.startswith(TOKEN_PREFIX):
+        validate_token(token)
+    return sha256_of(token)
+
+
+def _mistake_in(text: str) -> str:
+    """Return why a value of ``$WAYPOST`` has no token, or "" if it may have one."""
+    # The node must never read the file, or anyone who knows its path could log in with it. That
+    # also rules out ``parse_connection_string``.
+    if text.startswith("@"):
+        return (
+            "This text names a file, which the console cannot read. Paste the contents of that "
+            "file, or run the line in a terminal and then run 'waypost ui'."
+        )
+    if text.startswith("jwt:"):
+        return (
+            "This connection string logs in with a JWT file, which the console cannot read. Set "
+            "$WAYPOST to it and run 'waypost ui', or paste a token from 'waypost allow'."
+        )
+    if not text:
+        return f"The text has no token. {_WHAT_TO_PASTE}"
+    if len(text.split()) > 1 and not re.match(r"\S+@", text):
+        return f"The text is neither a token nor a connection string. {_WHAT_TO_PASTE}"
+    if "@" not in text and ":" in text:
+        return f"The text has an address, but no token. {_WHAT_TO_PASTE}"
+    return ""
 
 
 def _cookie_name(logins: Logins) -> str:

@@ -9,7 +9,8 @@ from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from waypost._client.admin import read_audit, request_access, request_cluster
-from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.access.credentials import SECRET_BYTES
+from waypost._protocol.access.identities import sha256_of, token_of
 from waypost._protocol.native import admin_wire, wire
 from waypost._protocol.native.commands import PutKey
 from waypost._server.catalog.snapshot_format import dump, load
@@ -167,6 +168,42 @@ async def test_login_needs_https_and_is_logged(server: LocalServer) -> None:
     assert "console-log-in-failed" in seen
     assert "192.0.2.7: denied" in seen
     assert token not in seen
+
+
+async def test_login_accepts_every_form_of_the_variable(server: LocalServer) -> None:
+    token = await allow(server, "vic", viewer=True)
+    forms = (
+        " {}\r\n",
+        "WAYPOST={}\n",
+        "export WAYPOST={}",
+        "$ export WAYPOST='{}';\n",
+        '  export WAYPOST="{}"  ',
+        "$env:WAYPOST = '{}'\r\n",
+        "Second terminal:  export WAYPOST='{}'",
+    )
+    for value in (token, connection_string_for(server, token), f"waypost://{token}@a:1,b:1/qa"):
+        for form in forms:
+            assert await attempt(server, form.format(value), 200, CONSOLE), form
+
+
+async def test_login_says_why_a_text_has_no_token(server: LocalServer, tmp_path: Path) -> None:
+    file = tmp_path / "vic.token"
+    file.write_text(connection_string_for(server, await allow(server, "vic", viewer=True)))
+    unknown = token_of(bytes(SECRET_BYTES))
+    for text, reason in {
+        f"export WAYPOST=@{file}": "Paste the contents of that file",
+        f"$env:WAYPOST = '@{file}'": "Paste the contents of that file",
+        "export WAYPOST='jwt:/run/jwt@127.0.0.1:8300'": "JWT file",
+        "export WAYPOST=127.0.0.1:8300": "an address, but no token",
+        "export WAYPOST=": "has no token",
+        "waypost allow vic --viewer": "neither a token nor a connection string",
+        unknown[:-3]: "incomplete",
+        unknown: "unknown",
+    }.items():
+        options = {"json": {"token": text}, "headers": CONSOLE}
+        response = await server.request(SESSION, 401, method="POST", **options)
+        assert reason in response.text, text
+        assert text not in response.text
 
 
 async def test_browser_gets_a_page_instead_of_a_problem_document(server: LocalServer) -> None:
