@@ -1,14 +1,18 @@
 """Build the status report of a node."""
 
+from msgspec.structs import replace
+
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import IMPLIED, grants_text
+from waypost._protocol.access.identities import IMPLIED, Grants, grants_text
 from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.wire import NodeStatus
+from waypost._protocol.native.wire import NodeStatus, SiteStatus
 from waypost._protocol.versions import Build
+from waypost._server.catalog.service_access import may_see, sees_one_namespace
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
+from waypost._server.registry.sites.site import Site
 from waypost._server.runtime.problems import Shows
 
 
@@ -17,6 +21,7 @@ def status_of(
     sites: Sites | None,
     builds: dict[str, Build],
     *,
+    grants: Grants,
     names_clients: bool,
     shows: Shows,
     identities: VisibleIdentities,
@@ -26,12 +31,14 @@ def status_of(
     """Return the status of a node.
 
     Private problems are included only if ``names_clients`` is true. Failing calls are included for
-    the services that ``shows`` accepts.
+    the services that ``shows`` accepts. If ``grants`` are limited to a namespace, only the services
+    and instances that they show are counted.
     """
     problems = node.problems.current(with_private=names_clients, shows=shows)
     engine = node.engine.status
     critical = [problem for problem in problems if problem.severity == "critical"]
     unready_reason = critical[0].message if critical else ""
+    services, instances = _totals(node.catalog, grants)
 
     return NodeStatus(
         node=node.name,
@@ -45,8 +52,8 @@ def status_of(
         durable=engine.durable,
         writable=not unready_reason,
         uptime_s=round((node.clock() - node.startup.started_ns) / 1e9, 3),
-        services=len(node.catalog.services),
-        instances=node.catalog.services.instance_count,
+        services=services,
+        instances=instances,
         sessions=len(node.sessions),
         connections=node.clients.connections,
         watchers=len(node.observers.watches),
@@ -65,8 +72,27 @@ def status_of(
         cluster_version=node.catalog.version,
         builds=builds,
         site=sites.own_name if sites else "",
-        sites=[site.status() for site in sites.others.values()] if sites else [],
+        sites=[_site_status(site, grants) for site in sites.others.values()] if sites else [],
     )
+
+
+def _site_status(site: Site, grants: Grants) -> SiteStatus:
+    services, instances = _totals(site.catalog, grants)
+    return replace(site.status(), services=services, instances=instances)
+
+
+def _totals(catalog: Catalog, grants: Grants) -> tuple[int, int]:
+    """Return the numbers of services and instances that a client with these grants may know."""
+    table = catalog.services
+    if grants.admin or not grants.namespace:
+        return len(table), table.instance_count
+
+    if sees_one_namespace(grants):  # The usual case, for which a much faster test is enough.
+        prefix = f"{grants.namespace}/"
+        names = [name for name in table.by_name if name.startswith(prefix)]
+    else:
+        names = [name for name in table.by_name if may_see(grants, name)]
+    return len(names), sum(len(table.by_name[name]) for name in names)
 
 
 def _anonymous_grants(catalog: Catalog, visible: VisibleIdentities) -> list[str]:

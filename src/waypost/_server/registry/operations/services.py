@@ -17,8 +17,7 @@ Other terms:
 """
 
 import asyncio
-from collections.abc import Mapping
-from functools import partial
+from collections.abc import Callable, Mapping
 
 from waypost._net.host_port import split_host_port
 from waypost._protocol.native import wire
@@ -258,18 +257,22 @@ class NodeRegistry:
 
     # The node itself
 
-    def status(self, principal: Principal | None = None) -> NodeStatus:
+    def status(
+        self, principal: Principal | None = None, among: Callable[[str], bool] = lambda _: True
+    ) -> NodeStatus:
         """Return the node's status.
 
         Warnings about other clients are included only if the principal may inspect all services.
+        ``among`` selects the services, workers and jobs whose problems are included.
         """
         identity = effective_identity(principal or PRINCIPAL.get())
         return status_of(
             self.node,
             self._sites,
             self.cluster_version.builds(),
+            grants=identity.grants,
             names_clients=may_inspect(identity, ""),
-            shows=partial(may_request, identity, wire.RESOLVE),
+            shows=lambda name: among(name) and may_request(identity, wire.RESOLVE, name),
             identities=VisibleIdentities(self.node.catalog.identities, identity),
             http_port=self.port_of("http"),
             https_port=self.port_of("https"),
