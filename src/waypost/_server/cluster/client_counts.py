@@ -8,7 +8,7 @@ learner is ready for clients. A node that stops sends None instead of a count.
 from collections.abc import Callable
 
 from waypost._server.cluster.client_rebalance import ClientRebalance
-from waypost._server.cluster.learners import NEAR_NS, Learners
+from waypost._server.cluster.learners import LOST_NS, NEAR_NS, Learners, ReadyLearner
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
@@ -63,7 +63,7 @@ class ClientCounts:
         if clients is None or hello.nid in self._engine.members:
             self._learners.stopped(hello.name)
         else:
-            self._learners.ready(hello.name, self._clock())
+            self._learners.ready(hello, self._clock())
 
     def take(self, hello: PeerHello, clients: int | None) -> None:
         """Handle a peer's client count, which is None if the peer has stopped."""
@@ -80,6 +80,17 @@ class ClientCounts:
     def serving_learners(self) -> set[str]:
         """Return the names of the learners that may have clients."""
         return self._learners.serving(self._clock())
+
+    def known_learners(self) -> list[ReadyLearner]:
+        """Return the learners that have neither stopped nor been promoted or removed."""
+        members = {peer.name for peer in self._engine.members.values()}
+        dismissed = self._node.catalog.trust.dismissed
+        return [
+            learner
+            for name, learner in self._learners.heard_within(LOST_NS, self._clock()).items()
+            # A diskless node is not a learner. Its membership is kept in etcd.
+            if learner.hello.has_disk and name not in members and learner.hello.key not in dismissed
+        ]
 
     def learner_addresses(self, round_trips_ns: dict[int, int]) -> tuple[str, ...]:
         """Return the addresses of the ready learners that have a short round trip to this node."""

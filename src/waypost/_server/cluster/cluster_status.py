@@ -4,7 +4,7 @@ A *member* is a node that votes, and a *learner* follows the log without voting.
 the handshake message with its id (``nid``), name and address.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from waypost._consensus.core.epoch import Peer
@@ -14,7 +14,9 @@ from waypost._protocol.native.admin_wire import (
     ClusterState,
     MemberView,
 )
+from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.leadership import ETCD
+from waypost._server.cluster.learners import ReadyLearner
 from waypost._server.cluster.trusted_nodes import TrustedNodes
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peer_frames import PeerHello
@@ -44,6 +46,7 @@ class ClusterStatus:
         *,
         clock: Callable[[], int],
         reported_positions: Callable[[], dict[int, int]],
+        known_learners: Callable[[], list[ReadyLearner]],
     ) -> None:
         self._me = me
         self._engine = engine
@@ -52,6 +55,7 @@ class ClusterStatus:
         self._clock = clock
         self._reported_positions = reported_positions
         """Returns the index up to which each member has itself reported to have the log."""
+        self._known_learners = known_learners
 
     def state(self) -> ClusterState:
         """Return the cluster's state as seen by this node."""
@@ -71,6 +75,21 @@ class ClusterStatus:
             self._view(nid, peer, status, votes=nid in members, last_index=last_indexes.get(nid, 0))
             for nid, peer in (members | learners).items()
         ]
+        for hello, silent_ns in self._lost_learners():
+            silent_ms = max(1, silent_ns // 1_000_000)
+            admitted_by = self._trusted_nodes.admitted_by(hello.nid)
+            views.append(
+                MemberView(
+                    hello.name,
+                    hello.nid,
+                    hello.address,
+                    role="away",
+                    votes=False,
+                    held=0,
+                    last_contact_ms=silent_ms,
+                    admitted_by=admitted_by,
+                )
+            )
 
         leader = epoch.members.get(status.leader) if epoch.engine != ETCD else None
         return ClusterState(
@@ -84,6 +103,25 @@ class ClusterStatus:
             commit=status.commit,
             members=sorted(views, key=lambda view: (not view.votes, view.name)),
         )
+
+    def learner_problems(self) -> Iterator[NodeProblem]:
+        """Yield a warning for each learner that has disappeared without stopping."""
+        for hello, silent_ns in self._lost_learners():
+            if silent_ns > AWAY_NS:
+                message = (
+                    f"Learner {hello.name} is not responding. It does not vote, so writes are not "
+                    f"affected. Read its log, and restart it. If it is gone for good, "
+                    "this warning ends after 15 minutes."
+                )
+                yield NodeProblem("MemberDown", "warning", message, hello.name)
+
+    def _lost_learners(self) -> Iterator[tuple[PeerHello, int]]:
+        """Yield each learner that should be connected but is not, and how long it was silent."""
+        present = {hello.name for hello in (*self._peers.present, self._me)}
+        for hello, reported_ns in self._known_learners():
+            if hello.name not in present:
+                heard_ns = max(reported_ns, self._peers.departed_ns.get(hello.name, 0))
+                yield hello, self._clock() - heard_ns
 
     def _view(
         self, nid: int, peer: Peer, status: MemberStatus, *, votes: bool, last_index: int

@@ -91,6 +91,7 @@ class Cluster:
         self.calls = PeerCalls(self.peers.send, self.name_of)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self._health = PeerHealth(node, engine, self.peers, self.calls, self._reconnect)
+        self._client_counts = ClientCounts(me, node, engine, self.peers, random)
         self._status = ClusterStatus(
             me,
             engine,
@@ -98,6 +99,7 @@ class Cluster:
             self.security.trusted_nodes,
             clock=clock,
             reported_positions=self._health.reported_positions,
+            known_learners=self._client_counts.known_learners,
         )
         self.membership = Membership(
             me,
@@ -115,7 +117,6 @@ class Cluster:
             else LogReplication(node, engine, snapshots, self.peers, self.name_of)
         )
 
-        self._client_counts = ClientCounts(me, node, engine, self.peers, random)
         self._drains = PeerDrains(
             node,
             self.peers,
@@ -128,6 +129,7 @@ class Cluster:
 
         node.problems.add_readiness(self._health.problems)
         node.problems.add(self._health.clock_problems)
+        node.problems.add(self._status.learner_problems)
         self._search = MemberSearch(engine, self.peers, addresses, self._reconnect)
         self._on_claim = on_claim
 

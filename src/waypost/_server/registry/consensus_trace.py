@@ -54,6 +54,9 @@ class ConsensusEvent(msgspec.Struct, omit_defaults=True):
     that the entry is on disk.
     """
     committed_ms: float | None = None
+    """The time until a traced write was committed. It is absent while the outcome is open."""
+    members: list[str] = []
+    """The names of the members at the time of a traced write."""
     id: str = ""
     """A stable identifier, which lets clients recognize an event that they have already received.
     """
@@ -124,8 +127,9 @@ class ConsensusTrace:
         """Start tracing an entry that the leader has proposed, if a new sample is due."""
         now_ms = monotonic() * 1000
         if not self.writes or now_ms - self.writes[-1].time_ms > SAMPLE_S * 1000:
+            members = [member.name for member in status.epoch.members.values()]
             self.traced_write = ConsensusEvent(
-                now_ms, self._name, "write", status.ballot.round, index=index
+                now_ms, self._name, "write", status.ballot.round, index=index, members=members
             )
             self.writes.append(self.traced_write)
 
@@ -145,6 +149,16 @@ class ConsensusTrace:
         is_on_all_disks = len(write.on_disk_ms) == len(members)
         if write.committed_ms is not None and (is_on_all_disks or after_ms > _TRACE_MS_MAX):
             self.traced_write = None
+
+    def sampled_writes(self, commit: int) -> list[ConsensusEvent]:
+        """Return the writes that were timed, and those that are still above the commit index.
+
+        A trace ends early when the leader or the epoch changes, or the next sample begins. Such a
+        write has no timing, and would look uncommitted although the log has moved past it.
+        """
+        return [
+            write for write in self.writes if write.committed_ms is not None or write.index > commit
+        ]
 
     def _add_event(
         self, status: MemberStatus, kind: EventKind, nid: int = 0, in_round: int = 0

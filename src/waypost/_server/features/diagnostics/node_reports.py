@@ -99,7 +99,7 @@ class NodeReports:
 
         match topic:
             case "consensus":
-                report.events = [*engine.trace.events, *engine.trace.writes]
+                report.events = [*engine.trace.events, *engine.trace.sampled_writes(status.commit)]
             case "dependencies":
                 report.dependencies = node.observers.consumers.dependencies()
             case "calls":

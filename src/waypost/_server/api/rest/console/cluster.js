@@ -90,10 +90,10 @@ const agentTile = ({ agent_count: all, agents_down: down }) =>
   all > 0 && tile(t("Agents up", "在线代理"), `${all - down} / ${all}`, "", down ? "warn" : "good");
 
 function nodeTable({ members, details }, { builds }) {
-  const row = ({ name, role, lag, unready_reason }) => {
+  const row = ({ name, role, votes, lag, unready_reason }) => {
     const own = details[name];
     return [
-      h("strong", name),
+      [h("strong", name), !votes && h("small", t("does not vote", "不参与投票"))],
       [badge(role), h("small", unready_reason)],
       builds[name]?.version ?? "–",
       lag ?? "–",

@@ -27,7 +27,10 @@ async function explanation({ status, quorum }) {
     ];
   }
   const { members, events } = await get("consensus");
-  const all = remember(events);
+  // A cached write may never get its timing, such as when its leader has died. It is only known to be
+  // uncommitted until the log has reached its index.
+  const isUntimed = (each) => each.kind === "write" && each.committed_ms === undefined;
+  const all = remember(events).filter((each) => !isUntimed(each) || each.index > status.revision);
   const shown = replay ? replay.steps.slice(0, replay.at + 1) : all;
   const cluster = {
     ...status,
@@ -94,7 +97,7 @@ function remember(events) {
 function sentence({ kind, node, other, round, index, committed_ms }, { term, quorum }) {
   const counts =
     committed_ms === undefined
-      ? t("A quorum has not acknowledged it.", "未得到多数派确认。")
+      ? t("A quorum has not acknowledged it yet.", "尚未得到多数派确认。")
       : t("A quorum has stored it, so it is committed.", "多数派已保存，写入生效。");
   return {
     lost: t(`Node ${node} loses contact with leader ${other}.`, `${node} 发现领导者 ${other} 已失联。`),
@@ -254,9 +257,11 @@ export function killing(members) {
   ];
 }
 
-async function writeCard(write, { members, quorum, durable }) {
+async function writeCard(write, cluster) {
+  const members = write?.members ?? cluster.members; // The members may have changed since the write.
+  const quorum = Math.floor(members.length / 2) + 1;
   const heading = t("When is a write committed?", "写入何时生效？");
-  if (!durable)
+  if (!cluster.durable)
     return card(
       heading,
       h(
@@ -284,7 +289,11 @@ async function writeCard(write, { members, quorum, durable }) {
       : t("no instance changed", "未改动任何实例");
   const percent = (ms) => `${(95 * ms) / Math.max(committed_ms ?? 0, ...Object.values(disks), 0.01)}%`;
   const nodeRow = (name) => {
-    if (!Object.hasOwn(disks, name)) return h("div.bad", t(`Node ${name} did not acknowledge the write`, `${name} 未确认`));
+    if (!Object.hasOwn(disks, name))
+      return h(
+        committed_ms === undefined ? "div.bad" : "div.soft",
+        t(`No acknowledgment from node ${name} was recorded`, `未记录到 ${name} 的确认`),
+      );
     const isLate = disks[name] > committed_ms;
     return [
       h(
@@ -299,7 +308,13 @@ async function writeCard(write, { members, quorum, durable }) {
   const order = members.toSorted((a, b) => (disks[a] ?? 1e9) - (disks[b] ?? 1e9));
   const verdict =
     committed_ms === undefined
-      ? h("p.bad", t("Not committed, because a quorum has not acknowledged the write.", "未提交：没有得到多数派确认。"))
+      ? h(
+          "p.warn",
+          t(
+            "No quorum has acknowledged the write yet. It may still be committed.",
+            "尚未得到多数派确认。这次写入仍可能被提交。",
+          ),
+        )
       : h(
           "p.good",
           h(
