@@ -547,9 +547,12 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     uptime_s: float
     """The time since the node started, in seconds."""
     services: int
-    """The number of services with at least one instance."""
+    """The number of services with at least one instance.
+
+    For an identity in a namespace, only the services that it may see are counted.
+    """
     instances: int
-    """The number of registered instances."""
+    """The number of instances of those services."""
     sessions: int
     """The number of sessions that this node owns."""
     connections: int

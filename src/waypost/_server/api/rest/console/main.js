@@ -73,7 +73,7 @@ function banner() {
   const refused = t("Writes are unavailable", "写入被拒绝");
   if (members.length && up < quorum) {
     const away = members
-      .filter((each) => each.role === "away")
+      .filter((each) => each.votes && each.role === "away")
       .map((each) => each.name)
       .join(", ");
     return [
