@@ -82,9 +82,10 @@ async def _measure() -> None:
                 matches = await asyncio.to_thread(request)
                 times_ms.append((time.perf_counter() - begun_s) * 1000)
             cpu_ms = (time.thread_time() - cpu_s) * 1000 / ROUNDS
+            stall_ms = await longest_stall_ms(request)
             print(
                 f"{name:26} {matches:7} {statistics.median(times_ms):5.0f} ms "
-                f"{max(times_ms):5.0f} ms {cpu_ms:5.0f} ms {await longest_stall_ms(request):5.1f} ms"
+                f"{max(times_ms):5.0f} ms {cpu_ms:5.0f} ms {stall_ms:5.1f} ms"
                 + (f"  misses the goal of {GOAL_MS} ms" if max(times_ms) > GOAL_MS else "")
             )
     finally:

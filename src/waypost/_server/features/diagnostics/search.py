@@ -136,7 +136,8 @@ def _find_instances(services: Iterable[list[Row]], text: str) -> Steps[_Matches[
         for start in range(0, len(rows), _ROWS_PER_STEP):
             batch = rows[start : start + _ROWS_PER_STEP]
             encoded = b"".join(batch)
-            if may_match(encoded):
+            # A common text is already in the first row, which saves the test of the others.
+            if may_match(batch[0]) or may_match(encoded):
                 records = _decode_rows(_ARRAY_16 + len(batch).to_bytes(2) + encoded)
                 # This loop runs for up to every instance, so it calls no Python function.
                 for row, record in zip(batch, records, strict=True):
