@@ -10,7 +10,6 @@ import {
   card,
   causeText,
   conditions,
-  field,
   filters,
   instanceLink,
   isUsable,
@@ -20,6 +19,7 @@ import {
   stateOf,
   table,
   tile,
+  timeField,
   toneOf,
 } from "./parts.js";
 import { spillOverCard } from "./site.js";
@@ -40,7 +40,7 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
   const [now, filtered, traffic, releases, split, changes, spillOver] = await Promise.all([
     get(`past/${path}`, { health: "any" }),
     isFiltered &&
-      get(`past/${path}`, { at: at && new Date(at).toJSON(), health, ...wanted }).catch((error) => ({
+      get(`past/${path}`, { at: at && (new Date(at).toJSON() ?? at), health, ...wanted }).catch((error) => ({
         instances: [],
         error,
       })),
@@ -211,7 +211,7 @@ function instanceCard({ instances, uncertain, failures = [], error }, traffic, v
       "div.row.filters",
       h("h2", `${t("Instances", "实例")} (${instances.length})`),
       filters(),
-      field("at", t("As of", "回看时刻"), { type: "datetime-local", step: 1 }),
+      timeField("at", t("As of", "回看时刻")),
     ),
     table(headings, listed.map(row), error?.message ?? t("No matching instances.", "没有符合条件的实例。")),
     pager,
