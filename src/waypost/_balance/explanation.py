@@ -36,10 +36,12 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
         chosen: The instance that was picked, or None if none was available.
         compared: The instances that the "least_response_time" policy sampled and compared. It is
             empty for other policies.
-        candidates: All registered instances, including excluded ones.
+        candidates: All registered instances, including excluded ones, except the ``omitted``.
         usual_ms: The pool's average response time, which corresponds to a slowness of 1.
         version_share: The fraction of the calls that the chosen instance's version receives, or
             None if no split applies.
+        omitted: The number of instances that ``candidates`` leaves out. It is 0 except in the
+            samples that a consumer sends to the registry.
     """
 
     policy: str
@@ -48,10 +50,11 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     candidates: tuple[Candidate, ...]
     usual_ms: float = 0.0
     version_share: float | None = None
+    omitted: int = 0
 
     def __str__(self) -> str:
         chosen = "none" if self.chosen is None else f"{self.chosen.id} at {self.chosen.address}"
-        parts = [f"{self.policy} picked {chosen} out of {len(self.candidates)}"]
+        parts = [f"{self.policy} picked {chosen} out of {len(self.candidates) + self.omitted}"]
         if self.version_share is not None:
             parts.append(f"its version gets {100 * self.version_share:.3g}% of the calls")
 

@@ -324,11 +324,15 @@ class ViewWatch:
         if self.live_view.watch_id != self._sampling_watch_id or connection is None:
             return
 
-        # The candidates that have an explanation come first.
-        ranked = sorted(choice.candidates, key=lambda candidate: not candidate.why)
+        # The list is cut, so the candidates that explain the pick come first.
+        ranked = sorted(
+            choice.candidates,
+            key=lambda each: (each != choice.chosen, each not in choice.compared, not each.why),
+        )
         reported = tuple(
             replace(candidate, why=candidate.why[:REPORTED_WHY_CHARS_MAX])
             for candidate in ranked[:REPORTED_CANDIDATES_MAX]
         )
-        body = wire.encode(replace(choice, candidates=reported))
+        omitted = len(ranked) - len(reported)
+        body = wire.encode(replace(choice, candidates=reported, omitted=omitted))
         connection.send_frame(wire.CHOICE, self.live_view.watch_id, body)

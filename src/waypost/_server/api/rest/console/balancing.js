@@ -21,6 +21,7 @@ export async function show(place) {
     const call = calls.find((each) => each.choice.chosen);
     held = call && { ...call, service, time_ms: Date.now() - call.age_ms };
   }
+  const isEmpty = !held && service && !sizes.get(service) && !(await get(`past/${inPath(service)}`, { health: "any" })).instances.length;
   const next = () => {
     held = null;
     refresh();
@@ -49,12 +50,20 @@ export async function show(place) {
       ? explanation(held)
       : h(
           "p.verdict",
-          t("Waiting for a call from Waypost's Python client…", "正在等待来自 Waypost Python 客户端的调用……"),
+          isEmpty
+            ? t(`${service} has no instances to choose from. Check the name.`, `${service} 没有可供选择的实例。请检查名称。`)
+            : t("Waiting for a call from Waypost's Python client…", "正在等待来自 Waypost Python 客户端的调用……"),
         ),
   ];
 }
 
 const samplingText = (factor) => t("normal", "正常") + (factor === 1 ? "" : ` × ${factor.toFixed(2)}`);
+
+const omissionText = (listed, total) =>
+  t(
+    `Showing ${listed} of ${total} candidates. The chosen, compared and restricted ones come first.`,
+    `共 ${total} 个候选实例，显示其中 ${listed} 个。选中、参与比较和受限的实例排在最前。`,
+  );
 
 function explanation({ consumer, service, time_ms, choice: made }) {
   const expected = (each) => msText(each.slowness * made.usual_ms);
@@ -105,6 +114,7 @@ function explanation({ consumer, service, time_ms, choice: made }) {
         ],
         made.candidates.map(row),
       ),
+      made.omitted > 0 && h("p.soft", omissionText(made.candidates.length, made.candidates.length + made.omitted)),
       made.policy === "least_response_time" &&
         h(
           "p.soft",
