@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from tests.support.waiting import wait_until
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
 from waypost._protocol.access.identities import Grants
@@ -41,13 +40,11 @@ async def test_edge_begins_with_the_first_report_and_outlasts_its_figures() -> N
         assert (edge["processes"], edge["traffic"]["requests"]) == (0, 10)
         assert "orders" in [each["service"] for each in graph["services"]]
 
-        harness.traffic._clock._offset_s += 120
-        await harness.close_slots()
+        await asyncio.sleep(120)
         (edge,) = (await harness.get("graph"))["dependencies"]
         assert edge["traffic"] is None
 
-        harness.traffic._clock._offset_s += RETAINED_S
-        await wait_until(lambda: not harness.traffic.instance_calls.callers("orders"))
+        await asyncio.sleep(RETAINED_S)
         assert await edges(harness) == []
 
 
