@@ -13,7 +13,7 @@ export const title = () => t("Load balancing", "负载均衡");
 export async function show(place) {
   const graph = await get("graph", { namespace: namespace() });
   const sizes = new Map(graph.services.map((each) => [each.service, each.instances]));
-  const watched = [...new Set(graph.dependencies.map((each) => each.service))].sort();
+  const watched = [...new Set(graph.dependencies.filter((each) => each.processes).map((each) => each.service))].sort();
   const service =
     place.service ?? held?.service ?? watched.toSorted((a, b) => sizes.get(b) - sizes.get(a))[0];
   const { calls } = service ? await get(`calls/${inPath(service)}`) : { calls: [] };
