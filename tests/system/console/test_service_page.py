@@ -95,7 +95,10 @@ def test_split_shows_the_actual_share_beside_the_wanted_one(console: Console) ->
     cells = console.page.locator("section.split tbody tr", has_text="2.0").locator("td")
     expect(cells.nth(3)).to_have_text("0.24%")
     expect(cells.nth(2)).to_have_text("50%")
-    assert faults_of(console.page) == []
+    for width in (390, 1280):
+        console.page.set_viewport_size({"width": width, "height": 900})
+        console.page.wait_for_event("request", lambda request: "/traffic/" in request.url)
+        assert faults_of(console.page) == []
 
     del calls["2.0"]
     expect(cells.nth(3)).to_have_text("0%")

@@ -32,7 +32,7 @@ const PAGE_SIZE = 20; // The history below the list should stay within reach.
 const COLORS = 6; // The number of version colors in style.css.
 const inOrder = new Intl.Collator("en", { numeric: true }).compare;
 
-export const title = () => place().service || t("Service", "服务");
+export const title = () => place().service;
 
 export async function show({ service, at, before, minutes = "15", ...others }, { status }) {
   const [path, { health, ...wanted }] = [inPath(service), conditions(others)];

@@ -10,6 +10,8 @@ const pathOf = (service, collection) => `api/v1/${collection}/${inPath(service)}
 const isActive = (rollout) => ["running", "paused"].includes(rollout?.state);
 export const versionText = (version) => version || t("(no version)", "（无版本）");
 const shareText = (percent) => `${Number(percent.toFixed(2))}%`;
+// Rounding must not turn a few calls into none, or nearly all into all.
+const actualText = (percent) => (percent > 99 ? shareText(percent) : percentText(percent / 100));
 
 export const splitText = ({ shares }) =>
   Object.entries(shares)
@@ -38,7 +40,7 @@ export function splitCard(split, versions) {
     [h(`span.dot.${tone}`), versionText(name)],
     `${usable} / ${instances}`,
     verdict ? shareText(share) : "–",
-    actual.has(name) ? percentText(actual.get(name) / 100) : "–",
+    actual.has(name) ? actualText(actual.get(name)) : "–",
     ...figureCells(figures),
   ];
   const headings = [
@@ -46,7 +48,8 @@ export function splitCard(split, versions) {
     { text: t("Usable", "可用实例"), kind: "number" },
     { text: t("Wanted", "期望份额"), kind: "number" },
     { text: t("Actual", "实际份额"), kind: "number" },
-    ...figureHeadings(),
+    // A phone has room only for the errors.
+    ...figureHeadings().map((each, at) => (at === 1 ? each : { ...each, kind: "number.optional" })),
   ];
   const shared = listed.filter((each) => each.share);
   const mayEdit = may.operate(split.service) && !isActive(split.rollout);
