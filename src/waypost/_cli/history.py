@@ -15,11 +15,11 @@ from waypost._cli.options import parse_local_time
 from waypost._client.registry import core_of
 from waypost._net.host_port import join_host_port
 from waypost._os.terminal import warn
-from waypost._protocol.json_views import InstanceView
 from waypost._protocol.native.diagnostics import (
     LIMIT_MAX,
     InstanceEvent,
     PastCallSettings,
+    PastChange,
     PastChanges,
     PastEvent,
     PastSplit,
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from rich.text import Text
 
 HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
-_COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta", "incarnation")
 
 _DEFAULT_LIMIT: Final = 20
 """The number of changes that fit on one screen."""
@@ -109,9 +108,8 @@ def newest_first(page: PastChanges) -> list[PastEvent]:
 
 
 def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> "list[list[str | Text]]":
-    """Format changes as table rows. The changes must be in chronological order."""
+    """Format changes as table rows."""
     rows: list[list[str | Text]] = []
-    latest_views: dict[tuple[str, str], InstanceView] = {}
     for change in changes:
         if isinstance(change, PastSplit):
             subject = change.split.service if with_service else ""
@@ -122,33 +120,36 @@ def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> "list[list[s
             reason = calls_text(change.calls)
         else:
             view = change.instance
-            previous = latest_views.get((view.service, view.id), view)
-            latest_views[view.service, view.id] = view
             subject = f"{view.service} {view.id}" if with_service else view.id
             event = _event_text(change.event)
-            reason = _instance_reason(change.kind, previous, view)
+            reason = _instance_reason(change)
 
         actor = " ".join(filter(None, (change.by, change.address, change.protocol))) or "registry"
         rows.append([output.time_text(change.time_ms), subject, event, reason, actor])
     return rows
 
 
-def _instance_reason(kind: str, before: InstanceView, now: InstanceView) -> str:
+def _instance_reason(change: PastChange) -> str:
     """Describe what has changed about an instance, and why."""
+    now = change.instance
     reasons: list[str] = []
-    if kind == "up":
+    if change.kind == "up":
         reasons.append(f"registered at {join_host_port(now.host, now.port)}")
 
-    why = now.why if kind == "down" else output.reason_text(now)
+    why = now.why if change.kind == "down" else output.reason_text(now)
     if why:
         reasons.append(why)
 
-    if kind == "changed":
-        changed = [field for field in _COMPARED if getattr(before, field) != getattr(now, field)]
-        reasons += [f"{field} {getattr(now, field)}" for field in changed]
-
-    if not reasons and before.health != now.health:
-        reasons.append(f"was {before.health}")
+    differences = change.differences or []
+    reasons += [
+        f"{each.field} {each.old or '-'} → {each.new or '-'}"
+        for each in differences
+        if each.field != "health"
+    ]
+    if not why:
+        reasons += [f"was {each.old}" for each in differences if each.field == "health"]
+    if change.kind == "changed" and change.differences is None:
+        reasons.append("its earlier state is unknown")
     return "; ".join(reasons)
 
 

@@ -60,7 +60,7 @@ async def list_jobs(registry: "waypost.Registry") -> None:
     rows = (
         (
             job.name,
-            output.styled(job.state, _STYLES.get(job.state, "")),
+            output.styled(_job_state_text(job), _STYLES.get(job.state, "")),
             str(job.running),
             *_latest_cells(job),
         )
@@ -83,6 +83,10 @@ async def _listed(registry: "waypost.Registry", kind: str) -> list[ProgramHealth
         for program in programs
         if program.kind == kind and is_listed(registry, program.name)
     ]
+
+
+def _job_state_text(job: ProgramHealth) -> str:
+    return "first run" if job.state == "never ran" and job.running else job.state
 
 
 def _running_text(worker: ProgramHealth) -> str:

@@ -27,7 +27,7 @@ from zlib import crc32
 import msgspec
 import zstandard
 
-from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.rows import Row, key_of, unpack
 from waypost.model import Change, ChangeKind, Revision, ServiceName
 
 CHANGES_MAX: Final = 100_000
@@ -46,6 +46,8 @@ _BLOCKS: Final = 500
 A new block is started when the current block reaches ``CHANGES_MAX / _BLOCKS`` changes or
 ``BYTES_MAX / _BLOCKS`` bytes. Small blocks are quick to decompress.
 """
+_SEARCHED_MAX: Final = 20
+"""The number of instances up to which searching a block's bytes is faster than decoding it."""
 _ARRAY_32: Final = 0xDD
 _LIST_HEAD: Final = struct.Struct(">BI")
 """The header of a MessagePack array with a 32-bit length."""
@@ -286,6 +288,28 @@ class History:
                 entries = reversed(_decompress(block.entries))
             yield from (entry for entry in entries if entry.revision < before)
 
+    def last_rows(
+        self, keys: dict[ServiceName, set[bytes]], before: Revision
+    ) -> Iterator[dict[bytes, Row]]:
+        """Find the last row of some instances before a revision.
+
+        ``keys`` has the ``key_of`` each instance, by service. This yields the rows that it finds in
+        each block, even if there are none, so that the caller can pause. The history may be
+        modified during the iteration.
+        """
+        blocks = list(self.blocks)
+        missing = {service: set(of_service) for service, of_service in keys.items()}
+        checksums = {service: _checksums([service]) for service in keys}
+        yield _take_last_rows(self.latest, missing, before)
+
+        newest = bisect_left(blocks, before, key=attrgetter("revision"))
+        for block in reversed(blocks[: newest + 1]):
+            if not missing:
+                return
+            wanted = [missing[name] for name in missing if checksums[name] in block.services]
+            entries = _entries_if_any(wanted, block) if wanted else []
+            yield _take_last_rows(entries, missing, before)
+
     def blocks_after(self, revision: Revision, service: ServiceName = "") -> list[Block]:
         """Return the blocks that may have changes after a revision, for one service or for all."""
         checksum = _checksums([service]) if service else b""  # Every block contains b"".
@@ -305,6 +329,32 @@ def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryC
 @lru_cache(8)
 def _decompress(entries: bytes) -> list[EntryChanges]:
     return _decode_entries(zstandard.decompress(entries))
+
+
+def _entries_if_any(keys: list[set[bytes]], block: Block) -> list[EntryChanges]:
+    """Return a block's entries, or none if a quick search shows that it has none of the keys."""
+    packed = zstandard.decompress(block.entries)
+    is_quick = sum(map(len, keys)) <= _SEARCHED_MAX
+    if is_quick and not any(key in packed for of_service in keys for key in of_service):
+        return []
+    return _decode_entries(packed)
+
+
+def _take_last_rows(
+    entries: list[EntryChanges], missing: dict[ServiceName, set[bytes]], before: Revision
+) -> dict[bytes, Row]:
+    """Return the last rows before a revision by key, and remove their keys from ``missing``."""
+    found = dict[bytes, Row]()
+    for entry in reversed(entries):
+        if entry.revision >= before:
+            continue
+        for service, _, _, row in reversed(entry.changes):
+            if service in missing and (key := key_of(row)) in missing[service]:
+                found[key] = row
+                missing[service].remove(key)
+                if not missing[service]:
+                    del missing[service]
+    return found
 
 
 def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryChanges]:

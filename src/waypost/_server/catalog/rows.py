@@ -60,6 +60,18 @@ def confirmed(rows: Iterable[Row]) -> Iterator[Row]:
     return (row for row in rows if _UNCONFIRMED_MARK not in row or not is_unconfirmed(unpack(row)))
 
 
+def key_of(row: Row) -> bytes:
+    """Return the bytes of a row that hold its service and id. All rows of an instance have them."""
+    instance = _unpack_head(row).instance
+    return bytes(instance.service) + bytes(instance.id)
+
+
+def key_of(row: Row) -> bytes:
+    """Return the bytes of a row that hold its service and id. All rows of an instance have them."""
+    instance = _unpack_head(row).instance
+    return bytes(instance.service) + bytes(instance.id)
+
+
 def has_address_of(row: Row, instance: Instance) -> bool:
     """Return True if an encoded record has the same service, id, host and port as ``instance``.
 

@@ -6,6 +6,7 @@ after that time without a crash, or when another version has replaced the crashi
 """
 
 from collections.abc import Iterable
+from datetime import UTC, datetime
 from typing import Final
 
 from waypost._server.catalog.runs import CRASH_GAP_MS, split_runs
@@ -15,6 +16,11 @@ from waypost.model import ServiceName
 
 LOOP_CRASHES: Final = 3
 """The number of crashes in a row that makes a loop. Two may still have one passing cause."""
+
+
+def clock_text(time_ms: int) -> str:
+    """Format a Unix time for a problem's message, whose readers may be in any time zone."""
+    return f"{datetime.fromtimestamp(time_ms / 1000, UTC):%H:%M:%S} UTC"
 
 
 def is_replaced(version: str, first_crash_ms: int, replicas: Iterable[tuple[str, int]]) -> bool:

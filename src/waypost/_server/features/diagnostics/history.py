@@ -12,13 +12,17 @@ to get the first one. A request's ``time_ms`` is the earliest time of interest. 
 who changed that service. A history's ``floor`` is 0 until it has discarded old changes.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
+from msgspec.structs import replace
+
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.native.diagnostics import (
     LIMIT_MAX,
+    Difference,
     InstanceEvent,
     PastCallSettings,
     PastChange,
@@ -29,7 +33,7 @@ from waypost._protocol.native.diagnostics import (
 from waypost._protocol.native.wire import Inspect
 from waypost._protocol.routing.rules import RoutingRule, event_of, rollout_text, split_of
 from waypost._server.catalog.history import EntryChanges, History
-from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.rows import Row, key_of, pack, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.routing import RuleChange, RuleHistory
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively
@@ -59,14 +63,17 @@ async def changes_of(
         )
 
     changes: list[PastChange] = []
+    rows: list[tuple[ServiceName, Row]] = []
+    packed_id = pack(request.id) if request.id else b""  # Every row contains b"".
     before = request.before or history.revision + 1
+    next_before = 0
+    is_complete = True
     async for entry in cooperatively(history.backwards(request.service, before)):
         if _time_ms(entry) < request.time_ms:
-            # The remaining changes are older than requested, so this is the last page.
-            return PastChanges(changes, before=0, is_complete=True)
+            break  # The remaining changes are older than requested, so this is the last page.
 
         async for service, kind, author, row in cooperatively(entry.changes[::-1]):
-            is_wanted = request.service in ("", service) and shows(service)
+            is_wanted = request.service in ("", service) and packed_id in row and shows(service)
             if not is_wanted:
                 continue
 
@@ -84,12 +91,74 @@ async def changes_of(
                     event=_event_of(kind, record),
                 )
                 changes.append(change)
+                rows.append((service, row))
 
         if len(changes) >= request.limit:
-            return PastChanges(changes, before=entry.revision, is_complete=True)
+            next_before = entry.revision
+            break
+    else:  # The history has no older changes, so this is the last page.
+        is_complete = begins_ms(history) <= request.time_ms
 
-    # The history has no older changes, so this is the last page.
-    return PastChanges(changes, before=0, is_complete=begins_ms(history) <= request.time_ms)
+    await _add_differences(history, changes, rows)
+    return PastChanges(changes, before=next_before, is_complete=is_complete)
+
+
+async def _add_differences(
+    history: History, changes: list[PastChange], rows: list[tuple[ServiceName, Row]]
+) -> None:
+    """Fill in the ``differences`` of a page's changes. ``rows`` has the row of each.
+
+    A row has only the state after its change, which keeps writes cheap. The state before it is the
+    instance's previous row, on this page or anywhere in the older history.
+    """
+    waiting = dict[bytes, int]()  # The position of each change that still lacks its previous row
+
+    def compare(key: bytes, previous: Row) -> None:
+        position = waiting.pop(key)
+        differences = _differences(unpack(previous), unpack(rows[position][1]))
+        changes[position] = replace(changes[position], differences=differences)
+
+    async for position, (_, row) in cooperatively(enumerate(rows)):
+        key = key_of(row)
+        if key in waiting:
+            compare(key, row)
+        if changes[position].kind == "changed":
+            waiting[key] = position
+    if not waiting:
+        return
+
+    keys = defaultdict[ServiceName, set[bytes]](set)
+    for key, position in waiting.items():
+        keys[rows[position][0]].add(key)
+    async for found in cooperatively(history.last_rows(keys, changes[-1].revision)):
+        async for key, row in cooperatively(found.items()):
+            compare(key, row)
+
+
+def _differences(before: Record, after: Record) -> list[Difference]:
+    old, new = _field_texts(before), _field_texts(after)
+    return [
+        Difference(field, old.get(field, ""), new.get(field, ""))
+        for field in old | new
+        if old.get(field) != new.get(field)
+    ]
+
+
+def _field_texts(record: Record) -> dict[str, str]:
+    instance = record.instance
+    return {
+        "health": _event_of("changed", record),
+        "version": instance.version,
+        "weight": str(1 if instance.weight is None else instance.weight).removesuffix(".0"),
+        "host": instance.host,
+        "port": str(instance.port),
+        "zone": instance.zone,
+        "node": instance.node,
+        "tags": ", ".join(instance.tags),
+        "incarnation": str(instance.incarnation),
+        **{f"ports.{name}": str(port) for name, port in instance.ports.items()},
+        **{f"meta.{key}": value or '""' for key, value in instance.meta.items()},
+    }
 
 
 def _event_of(kind: ChangeKind, record: Record) -> InstanceEvent:

@@ -20,7 +20,7 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.runs import CRASH_GAP_MS
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.features.diagnostics import crash_loops
-from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES
+from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES, clock_text
 from waypost._server.features.diagnostics.failed_starts import FailedStarts
 from waypost._server.features.diagnostics.failures import located
 from waypost._server.registry.node import Node
@@ -46,6 +46,8 @@ class _Loss(NamedTuple):
     """The instance and its machine, as the start of a sentence."""
     why: str
     at_ms: int
+    time_ms: int
+    """The Unix time of the crash. ``at_ms`` is its cluster time."""
     instances_left: int
     """The number of instances that the service had without this one."""
     is_replaced: bool
@@ -161,6 +163,7 @@ class Losses:
             label=located(instance),
             why=why.rstrip("."),
             at_ms=catalog.now_ms,
+            time_ms=catalog.wall_ms or catalog.now_ms,
             instances_left=self._count(instance.service),
             is_replaced=is_replaced,
             repeats=earlier_repeats + 1,
@@ -205,7 +208,10 @@ class Losses:
                 notes[loss.id] = f"{loss.label} was lost ({loss.why})."
 
         for loss in self.loops(name):
-            notes[loss.id] = f"{loss.label} keeps crashing ({loss.why})."
+            notes[loss.id] = (
+                f"{loss.label} keeps crashing ({loss.why}), last at {clock_text(loss.time_ms)}. "
+                f"Without another crash, that ends at {clock_text(loss.time_ms + _RETAINED_MS)}."
+            )
         for streak in self.failed_starts.loops(name):
             notes[streak.latest.instance] = streak.note
         return notes

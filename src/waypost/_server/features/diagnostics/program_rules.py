@@ -11,8 +11,9 @@ lost runs. ``Run.since_ms`` is the end of a run that has reported its end, and o
 from typing import Final, NamedTuple
 
 from waypost._protocol.native.programs import KILLED_AT_STOP, ProgramState
+from waypost._server.catalog.runs import CRASH_GAP_MS
 from waypost._server.catalog.tables.declarations import Run
-from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES
+from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES, clock_text
 
 STEADY_MS: Final = 10_000
 """How long a replica must run, after a failure, until it counts toward the worker's minimum.
@@ -54,8 +55,21 @@ def judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> Verdict:
     )
     why = (
         f"{_named('A replica', crash)} has crashed {crash.crashes} times in a row. The last time, "
-        f"it {crash.failure}. Read its log, and fix the cause."
+        f"at {clock_text(crash.time_ms)}, it {crash.failure}."
     )
+
+    restarted = [
+        run for run in running if run.host == crash.host and run.since_ms >= crash.since_ms
+    ]
+    if not restarted:
+        why += " Read its log, and fix the cause."
+    else:
+        why += (
+            f" It has been running since {clock_text(restarted[-1].time_ms)}. Without another "
+            f"crash, this problem ends at {clock_text(crash.time_ms + CRASH_GAP_MS)}."
+        )
+        if now_ms - restarted[-1].since_ms < _RECOVERED_MS:
+            why += " Read its log, unless you have fixed the cause."
     return Verdict("degraded" if is_any_replica_up else "down", why)
 
 
@@ -75,7 +89,9 @@ def judge_normal_worker(running: list[Run], ended: list[Run], now_ms: int) -> Ve
     killed = [run for run in ended if _is_recent_kill(run, now_ms)]
     if killed:
         why = f"{_named('A replica', killed[-1])} {KILLED_AT_STOP}."
-        return Verdict("degraded", f"{why} Raise drain, or set the stop_signal that it obeys.")
+        advice = "Raise drain, or set the stop_signal that it obeys."
+        ends = f"This problem ends at {clock_text(killed[-1].time_ms + _KILL_SHOWN_MS)}."
+        return Verdict("degraded", f"{why} {advice} {ends}")
     return Verdict("running" if running else "absent")
 
 

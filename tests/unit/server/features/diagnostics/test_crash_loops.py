@@ -1,9 +1,11 @@
 """A worker that keeps crashing is a problem, however long each of its processes lives."""
 
 import asyncio
+import re
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import datetime
 
 import pytest
 from msgspec.structs import replace
@@ -66,7 +68,18 @@ async def test_third_crash_is_a_problem_until_the_worker_stays_up(life_s: float)
 
         await asyncio.sleep(GAP_S - 40)
         message = (await worker.problems())["WorkerDegraded"]
-        assert "3 times in a row. The last time, it exited with code 3." in message
+        crash, since, end = (
+            datetime.strptime(f"{text} +0000", "%H:%M:%S %z")
+            for text in re.findall(r"(\S+) UTC", message)
+        )
+        assert message == (
+            "The worker mail has missing or failing replicas. A replica of version 1 on m1 has "
+            f"crashed 3 times in a row. The last time, at {crash:%T} UTC, it exited with code 3. "
+            f"It has been running since {since:%T} UTC. Without another crash, this problem ends "
+            f"at {end:%T} UTC."
+        )
+        assert (since - crash).seconds <= 1
+        assert (end - crash).seconds == GAP_S
 
         await asyncio.sleep(10)
         assert not await worker.problems()
@@ -129,7 +142,9 @@ async def test_steady_replica_does_not_hide_a_loop() -> None:
         await asyncio.sleep(1)
         await worker.crash(3)
 
-        assert list(await worker.problems()) == ["WorkerDegraded"]
+        problems = await worker.problems()
+        assert list(problems) == ["WorkerDegraded"]
+        assert problems["WorkerDegraded"].endswith("code 3. Read its log, and fix the cause.")
 
 
 async def test_new_version_ends_a_loop() -> None:

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from waypost._cli.history import rows_of
 from waypost._protocol.health_checks import Check
@@ -17,6 +18,7 @@ from waypost._protocol.native.commands import (
     SetHealth,
     SetRouting,
 )
+from waypost._protocol.native.diagnostics import Difference
 from waypost._protocol.native.wire import Inspect
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.timestamps import parse_time
@@ -52,6 +54,61 @@ async def test_past_state_is_reconstructed_or_reported_too_old(log: list, retain
         assert changes.keys() == state.keys()
         assert all(changes[name] == state[name] for name in changes.keys() - past.uncertain)
         assert catalog.history.floor or not past.uncertain
+
+
+@given(LOGS, st.sampled_from([6, 2_500]), st.sampled_from(["", "a"]), st.integers(1, 5))
+async def test_differences_do_not_depend_on_the_page(
+    log: list, retained: int, name: str, limit: int
+) -> None:
+    catalog, latest, expected = Catalog(History(changes_max=retained)), {}, []
+    for index, commands in enumerate(log, 1):
+        entry = apply_entry(catalog, index, LogBatch(index, [commands], [], index)).entry
+        for change in entry.unpacked(name or None):
+            instance = change.record.instance
+            key = instance.service, instance.id
+            if change.kind == "changed":
+                expected.append((index, *latest[key], instance))
+            latest[key] = index, instance
+
+    found, before = [], len(log) + 1
+    while before:
+        request = Inspect("history", name, before=before, limit=limit)
+        page = await changes_of(catalog.history, request, bool, bool)
+        found += [each.differences for each in page.changes if each.kind == "changed"]
+        before = page.before
+
+    floor = catalog.history.floor
+    assert found[::-1] == [
+        [
+            Difference(field, str(getattr(old, field)), str(getattr(new, field)))
+            for field in ("port", "incarnation")
+            if getattr(old, field) != getattr(new, field)
+        ]
+        if earlier > floor
+        else None
+        for index, earlier, old, new in expected
+        if index > floor
+    ]
+
+
+@pytest.mark.parametrize("count", [1, 50])
+@pytest.mark.parametrize(
+    ("retained", "reason"),
+    [(5_000, "version 1.0 → 2.0; weight 1 → 0.5"), (500, "its earlier state is unknown")],
+)
+async def test_command_says_what_changed_after_many_other_changes(
+    count: int, retained: int, reason: str
+) -> None:
+    catalog = Catalog(History(changes_max=retained))
+    instances = [Instance("a", f"i{number}", "h", 1, version="1.0") for number in range(count)]
+    instances += [Instance("ab"[number % 2], f"other{number}", "h", 1) for number in range(1000)]
+    instances += [replace(each, version="2.0", weight=0.5) for each in instances[:count]]
+    for index, instance in enumerate(instances, 1):
+        apply_entry(catalog, index, LogBatch(index, [[Register(instance)]], [], index))
+
+    page = await changes_of(catalog.history, Inspect("history", limit=count), bool, bool)
+
+    assert [row[3] for row in rows_of(page.changes, with_service=True)] == [reason] * count
 
 
 async def test_only_a_failure_is_a_red_event() -> None:

@@ -6,8 +6,6 @@ import { addressOf, badge, cursorPager, field, instanceLink, paged, reasonOf, se
 import { phaseOf, splitText, witnessTexts } from "./split.js";
 import { stateWord, t } from "./words.js";
 
-const COMPARED = ["health", "host", "port", "weight", "zone", "version", "tags", "meta", "incarnation"];
-
 export const title = () => t("History", "历史");
 
 export async function show({ service, id, before }) {
@@ -16,7 +14,7 @@ export async function show({ service, id, before }) {
     h(
       "section",
       h("div.row.filters", field("service", t("Service", "服务")), field("id", t("Instance", "实例"))),
-      await pageOfChanges({ service: fullName(service?.trim()), id: service && id, namespace: namespace(), before, limit: 40 }),
+      await pageOfChanges({ service: fullName(service?.trim()), id: id?.trim(), namespace: namespace(), before, limit: 40 }),
     ),
   ];
 }
@@ -49,7 +47,7 @@ export const callsText = (calls) =>
 
 export function changeTable(changes, showsService = true) {
   const subject = (service) => (showsService ? serviceLink(service) : h("span.soft", t("all", "全部")));
-  const row = (change, at) => {
+  const row = (change) => {
     const { instance, split, calls, by, address, protocol } = change;
     const who = protocol
       ? [by, address, t(`${protocol} API`, `${protocol} 接口`)].filter(Boolean).join(" · ")
@@ -69,13 +67,10 @@ export function changeTable(changes, showsService = true) {
         h("span.soft", who),
       ];
     }
-    const older = changes
-      .slice(at + 1)
-      .find((each) => each.instance?.id === instance.id && each.instance.service === instance.service);
     return [
       time(change.time_ms),
       [showsService && [serviceLink(instance.service), " / "], instanceLink(instance)],
-      [badge(change.event), reasons(change, older?.instance ?? instance)],
+      [badge(change.event), reasons(change)],
       h("span.soft", who),
     ];
   };
@@ -91,15 +86,17 @@ export function changeTable(changes, showsService = true) {
   );
 }
 
-function reasons({ kind, instance }, before) {
-  const text = (value) => (typeof value === "string" ? value || "–" : JSON.stringify(value));
-  const differences = COMPARED.filter((name) => text(before[name]) !== text(instance[name])).map((name) =>
-    (name === "health"
-      ? t(`was ${before.health}`, `原为${stateWord(before.health)}`)
-      : `${name} ${text(before[name])} → ${text(instance[name])}`
-    ).slice(0, 200),
-  );
+function reasons({ kind, instance, differences }) {
+  const short = (value) => (value.length > 100 ? `${value.slice(0, 100)}…` : value || "–");
+  const text = ({ field, old, new: value }) =>
+    field === "health" ? t(`was ${old}`, `原为${stateWord(old)}`) : `${field} ${short(old)} → ${short(value)}`;
   const version = instance.version && t(` with version ${instance.version}`, `，版本 ${instance.version}`);
-  const what = kind === "up" ? [`${t("registered at", "注册于")} ${addressOf(instance)}${version}`] : differences;
-  return [...what, kind === "down" ? instance.why : reasonOf(instance)].filter(Boolean).join("; ");
+  return [
+    kind === "up" && `${t("registered at", "注册于")} ${addressOf(instance)}${version}`,
+    ...(differences ?? []).map(text),
+    kind === "down" ? instance.why : reasonOf(instance),
+    kind === "changed" && !differences && t("its earlier state is unknown", "此前的状态未知"),
+  ]
+    .filter(Boolean)
+    .join("; ");
 }

@@ -35,10 +35,25 @@ function row({ name, kind, state, why, running, min_instances: minimum, runs }) 
   return [
     h("strong", name),
     isWorker ? t("worker", "后台进程") : t("job", "任务"),
-    h(`span.badge.${TONES[state] ?? "soft"}`, state === "running" ? t(state, "运行中") : stateWord(state)),
+    h(`span.badge.${TONES[state] ?? "soft"}`, stateText(state, running)),
     running < minimum ? t(`${running}, needs ${minimum}`, `${running}，需要 ${minimum}`) : `${running}`,
     distinct("version"),
     distinct("host"),
-    [!isWorker && ended && [time(ended.time_ms), " "], h("span.soft", why)],
+    [!isWorker && ended && [time(ended.time_ms), " "], h("span.soft", why || (isWorker && workerNote(shown, ended)))],
+  ];
+}
+
+function stateText(state, running) {
+  if (state === "never ran" && running) return t("first run", "首次运行中");
+  return state === "running" ? t(state, "运行中") : stateWord(state);
+}
+
+/** Describes a worker without a problem by its newest replica, and by its last failure. */
+function workerNote(replicas, ended) {
+  const newest = replicas.at(-1);
+  const since = replicas.length > 1 ? t("Newest replica running since ", "最新副本启动于 ") : t("Running since ", "启动于 ");
+  return [
+    newest && [since, time(newest.time_ms), ". "],
+    ended?.state === "failed" && [t("Last failure: ", "上次故障："), time(ended.time_ms), ` (${ended.failure}).`],
   ];
 }
