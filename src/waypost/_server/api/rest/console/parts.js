@@ -74,14 +74,14 @@ export function picture(width, height, label, ...children) {
 }
 
 const WORD = /([^\s\p{Script=Han}\u3000-\u303f\uff00-\uffef]+)/u; // Chinese text wraps without spaces.
-const WORD_CHARS_MAX = 24;
+// A long word may break. A medium one may not, so a phone has no room for it beside other columns.
+const kindOf = (word) => (word.length > 24 ? "long" : word.length > 12 ? "medium" : /.[-?]./.test(word) && "word");
 
 /**
  * Marks the words in a cell that may break, and the names that must not break at a hyphen.
  * CSS cannot tell them apart: if every word may break, one long value squeezes all other columns.
  */
 function markWords(element) {
-  const kindOf = (word) => (word.length > WORD_CHARS_MAX ? "long" : /.[-?]./.test(word) && "word");
   for (const node of [...element.childNodes]) {
     if (node instanceof HTMLElement && !node.matches("time, .badge, button, select, textarea")) markWords(node);
     if (!(node instanceof Text)) continue;
@@ -94,7 +94,7 @@ function markWords(element) {
 /**
  * Creates a table. A heading is a text, or { text, kind, order }. The kinds are CSS classes, such as
  * "number" and "optional", joined by dots. A phone omits the optional columns, and stacks the cells of a
- * wide table that has no kinds, or of one with a long word. A heading with an `order` sorts the table.
+ * table with many columns or long words. A heading with an `order` sorts the table.
  */
 export function table(headings, rows, ifEmpty) {
   if (!rows.length) return h("p.soft", ifEmpty);
@@ -106,7 +106,8 @@ export function table(headings, rows, ifEmpty) {
     return h(`th.${kind}`, { "aria-sort": isChosen && (order === "name" ? "ascending" : "descending") }, sort);
   };
   const cell = (content, at) => markWords(h(`td.${columns[at].kind}`, { "data-label": columns[at].text }, content));
-  const isStacked = columns.length > 3 && !columns.some((each) => each.kind);
+  const onPhone = columns.filter((each) => !each.kind.includes("optional"));
+  const isStacked = onPhone.length > (columns.some((each) => each.kind) ? 5 : 3);
   return h(
     isStacked ? "table.wide" : "table",
     h("thead", h("tr", columns.map(heading))),
