@@ -66,12 +66,6 @@ def key_of(row: Row) -> bytes:
     return bytes(instance.service) + bytes(instance.id)
 
 
-def key_of(row: Row) -> bytes:
-    """Return the bytes of a row that hold its service and id. All rows of an instance have them."""
-    instance = _unpack_head(row).instance
-    return bytes(instance.service) + bytes(instance.id)
-
-
 def has_address_of(row: Row, instance: Instance) -> bool:
     """Return True if an encoded record has the same service, id, host and port as ``instance``.
 
