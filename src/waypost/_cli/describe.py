@@ -43,7 +43,7 @@ from waypost._protocol.reports.traffic import sources_text
 from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare, after_pause
 from waypost._protocol.routing.rules import Split, shares_text, state_text
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
-from waypost.model import Record, is_pickable
+from waypost.model import Record, is_drained, is_pickable
 
 if TYPE_CHECKING:
     from rich.text import Text
@@ -240,6 +240,7 @@ def _facts_of(shown: _Description) -> "dict[str, Sequence[str | Text]]":
         "Failing routes": _route_lines(traffic),
         "By version": _ranked(by_version),
         "By instance": _ranked(by_instance),
+        "Drained": _drained_lines(shown),
         "Callers": _caller_lines(traffic, details.called_by),
         "Problems": _problem_lines(shown),
     }
@@ -399,6 +400,27 @@ def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
 
     ranked = sorted(rows, key=rank)
     return [f"{name or '(none)'}: {_figures_text(figures)}" for name, figures in ranked]
+
+
+def _drained_lines(shown: _Description) -> list[str]:
+    """Say for each drained instance whether it still gets calls."""
+    last_calls = {last.id: last for last in shown.traffic.last_calls}
+    called = {row.id for row in shown.traffic.instances if row.current.sources}
+    lines: list[str] = []
+    for record in filter(is_drained, shown.records):
+        instance_id = record.instance.id
+        last = last_calls.get(instance_id)
+        if last and last.idle_by:
+            state = "0 calls" if last.idle_by == "provider" else "0 calls from reporting callers"
+        else:
+            state = "called recently" if instance_id in called else "unknown, nobody reports now"
+
+        if last and last.time_ms:
+            when = f"last call reported at {output.time_text(last.time_ms)}"
+        else:
+            when = f"none reported since {output.time_text(shown.traffic.since_ms)}"
+        lines.append(f"{instance_id}: {state}, {when}")
+    return lines
 
 
 def _caller_lines(traffic: ServiceTraffic, called_by: str) -> list[str]:

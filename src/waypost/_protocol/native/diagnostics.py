@@ -239,6 +239,25 @@ class InstanceTraffic(msgspec.Struct, frozen=True):
     current: TrafficFigures
 
 
+Witness = Literal["provider", "callers"]
+
+
+class LastCall(msgspec.Struct, frozen=True, gc=False):
+    """The last call to one instance, and whether the instance is known to get no calls now."""
+
+    id: InstanceId
+    time_ms: int | None
+    """The Unix time at which the call was reported, which is up to 5 seconds after it ended.
+
+    The value is None if no call has been reported since the node started.
+    """
+    idle_by: Witness | None
+    """Who shows that the instance gets no calls, or None if it gets some or nobody can tell.
+
+    Its ``provider`` sees all calls. The ``callers`` that report see only their own.
+    """
+
+
 class ConsumerTraffic(msgspec.Struct, frozen=True):
     """The current traffic from one consumer."""
 
@@ -289,6 +308,8 @@ class ServiceTraffic(msgspec.Struct, frozen=True):
     """The current traffic exactly as the providers report it, or None if they report none."""
     routes: list[FailingRoute] | None = None
     """The routes that fail most, or None if the client may not see them."""
+    last_calls: list[LastCall] = []
+    """The registered instances that have had a reported call, or are known to get none."""
 
 
 class VersionCalls(msgspec.Struct, frozen=True):

@@ -56,6 +56,10 @@ class _Period(msgspec.Struct, gc=False):
     """The attempts on one instance in the reports that arrive within half a report interval."""
 
     began_s: float
+    ended_s: float = -inf
+    """The time of the latest report."""
+    failed_s: float = inf
+    """The time of the first report with a failure."""
     succeeded: int = 0
     failed: int = 0
     throttled: int = 0
@@ -97,6 +101,7 @@ class AttemptHistory(msgspec.Struct, gc=False):
             del periods[:-_PERIODS_MAX]
 
         period = periods[-1]
+        period.ended_s = max(period.ended_s, now_s)
         period.succeeded += succeeded
         period.failed += failed
         period.throttled += min(counts.statuses.get("429", 0), failed)
@@ -108,6 +113,7 @@ class AttemptHistory(msgspec.Struct, gc=False):
             self.succeeded_s = now_s
             self.unanswered.pop(machine, None)
         if failed:
+            period.failed_s = min(period.failed_s, now_s)
             statuses = sorted(FAILURES.intersection(counts.statuses))
             # Failures that are not errors are hanging attempts, which count as timeouts.
             unlabeled = UNKNOWN if counts.errors else TIMEOUT
@@ -155,12 +161,24 @@ class AttemptHistory(msgspec.Struct, gc=False):
         is_ongoing = sum(mixed) >= _PATTERN_PERIODS and any(mixed[-_PATTERN_PERIODS:])
         return is_ongoing and level_of(failed, total) != "normal"
 
-    def latest(self) -> FailureCount:
-        """Return the numbers of the latest failures and attempts, for a comparison."""
-        periods = self.periods[-_PATTERN_PERIODS:]
-        failed = sum(period.failed for period in periods)
-        succeeded = sum(period.succeeded for period in periods)
-        return FailureCount(failed, attempts=failed + succeeded)
+    def since_failures(self) -> list[tuple[float, FailureCount]]:
+        """Return the start of each run of failures, with the attempts since then, newest first.
+
+        A run consists of consecutive periods with failures.
+        """
+        runs: list[tuple[float, FailureCount]] = []
+        failed = 0
+        attempts = 0
+        is_in_run = False
+        for period in reversed(self.periods):
+            failed += period.failed
+            attempts += period.failed + period.succeeded
+            if period.failed:
+                if is_in_run:
+                    runs.pop()
+                runs.append((period.failed_s, FailureCount(failed, attempts)))
+            is_in_run = period.failed > 0
+        return runs
 
     def recent(self, now_s: float, seconds: float) -> list[tuple[int, FailureCount]]:
         """Return the age in seconds of each recent period, with its server errors and attempts."""

@@ -7,7 +7,7 @@ clock that never jumps.
 """
 
 from collections import Counter
-from math import inf
+from math import exp, floor, inf, lgamma
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -34,6 +34,20 @@ _UNCONFIRMED_S: Final = 240.0
 
 The time is so short that a single attempt without a response cannot raise an alert.
 """
+_USUAL_FAILURE_SHARE: Final = 0.02
+"""The share of failed attempts up to which the other instances are taken to work."""
+_CHANCE_IF_DEAD: Final = 0.06
+"""How unlikely it must be as a coincidence that an instance only fails while the others work.
+
+Callers eject an instance after two or three failures, so those few must be able to reach it.
+Three failures beside three successes of the others have a chance of 0.05.
+"""
+_CHANCE_IF_OTHERS_WORK: Final = 1e-3
+"""The same for an instance that also has successes."""
+_CHANCE_IF_OTHERS_FAIL: Final = 1e-5
+"""The same if the others fail too. Every report on every instance is a new chance for bad luck."""
+_TICKS_PER_S: Final = 4
+"""The precision with which the times of reports are compared."""
 
 
 class InstanceFault(NamedTuple):
@@ -67,17 +81,15 @@ class ServiceAttempts(msgspec.Struct, gc=False):
         """Return the fault of each instance that has one."""
         faults = dict[InstanceId, InstanceFault]()
         quickest = dict[InstanceId, int | None]()
-        latest = dict[InstanceId, FailureCount]()
 
         for instance_id, attempts in list(self.instances.items()):
-            latest[instance_id] = attempts.latest()
             if (fault := self._fault_of(attempts, now_s)) is not None:
                 faults[instance_id] = fault
             else:
                 quickest[instance_id] = attempts.quickest()
             yield
 
-        yield from _compare_failures(faults, latest)
+        yield from self._compare_failures(faults)
 
         slow = yield from self._slow_instances(quickest)
         return faults | slow
@@ -103,6 +115,59 @@ class ServiceAttempts(msgspec.Struct, gc=False):
         if attempts.is_flaky():
             return InstanceFault("flaky", attempts.status)
         return None
+
+    def _compare_failures(self, faults: dict[InstanceId, InstanceFault]) -> Steps[None]:
+        """Set ``stands_out`` of the faults by comparing their failures with the other instances'.
+
+        An instance stands out if it fails much more than either of two groups:
+
+        - All other instances. This finds a dead instance among others that are all flaky.
+        - The instances without a fault. This finds several broken instances, whose failures would
+          hide each other in the first group.
+
+        Only the reports since the instance began to fail count. Older ones cannot show whether the
+        others have begun to fail at the same time.
+        """
+        if not faults:
+            return
+
+        histories = dict(self.instances)
+        everyone = _Timeline()
+        faultless = _Timeline()
+        for instance_id, history in histories.items():
+            everyone.add(history)
+            if instance_id not in faults:
+                faultless.add(history)
+            yield
+
+        for instance_id, fault in list(faults.items()):
+            yield
+            history = histories.get(instance_id)
+            # A refused connection concerns one address, whatever the other instances do.
+            if history is None or fault.kind == "blocked" or fault.detail == CONNECT:
+                continue
+
+            runs = history.since_failures()
+            if not runs:
+                continue
+            since_s, _ = runs[0]
+            do_others_work = _works(everyone.since(since_s, without=history))
+            if fault.kind == "silent":  # It claims little, but a route may hang on all instances.
+                faults[instance_id] = fault._replace(stands_out=do_others_work)
+                continue
+
+            # The latest run shows a new fault soonest, and all runs together show a rare one.
+            samples = {runs[0], runs[-1]}
+            if do_others_work and history.has_stopped_serving(self.total, self.reported_s):
+                # The last period of an ejected instance also has successes from before the fault.
+                streak = history.failures_since_success()
+                samples.add((since_s, FailureCount(streak, streak)))
+            stands_out = any(
+                _fails_more(own, everyone.since(at_s, without=history), is_selected=False)
+                or _fails_more(own, faultless.since(at_s), is_selected=True)
+                for at_s, own in samples
+            )
+            faults[instance_id] = fault._replace(stands_out=stands_out)
 
     def _slow_instances(
         self, quickest: dict[InstanceId, int | None]
@@ -149,46 +214,64 @@ class ServiceAttempts(msgspec.Struct, gc=False):
         return Counts(latency=responses).quantile_bucket(0.95)
 
 
-def _compare_failures(
-    faults: dict[InstanceId, InstanceFault], latest: dict[InstanceId, FailureCount]
-) -> Steps[None]:
-    """Set ``stands_out`` of the faults by comparing their failures with the other instances'.
+class _Timeline:
+    """The attempts on a group of instances, by the time of their reports."""
 
-    An instance stands out if it fails much more than either of two groups:
+    def __init__(self) -> None:
+        self._failed = Counter[int]()
+        self._attempts = Counter[int]()
 
-    - All other instances. This finds a dead instance among others that are all flaky.
-    - The instances without a fault. This finds several broken instances, whose failures would hide
-      each other in the first group.
+    def add(self, history: AttemptHistory) -> None:
+        for period in history.periods:
+            tick = floor(period.ended_s * _TICKS_PER_S)
+            self._failed[tick] += period.failed
+            self._attempts[tick] += period.failed + period.succeeded
+
+    def since(self, since_s: float, without: AttemptHistory | None = None) -> FailureCount:
+        """Return the attempts from a time on, optionally without those of one member."""
+        ticks = [tick for tick in self._attempts if tick + 1 > since_s * _TICKS_PER_S]
+        failed = sum(self._failed[tick] for tick in ticks)
+        attempts = sum(self._attempts[tick] for tick in ticks)
+        if without is None:
+            return FailureCount(failed, attempts)
+
+        member = _Timeline()
+        member.add(without)
+        own = member.since(since_s)
+        # The member may have got another report since it was added.
+        failed = max(0, failed - own.failed)
+        return FailureCount(failed, max(failed, attempts - own.attempts))
+
+
+def _works(group: FailureCount) -> bool:
+    return group.failed <= _USUAL_FAILURE_SHARE * group.attempts
+
+
+def _fails_more(own: FailureCount, group: FailureCount, *, is_selected: bool) -> bool:
+    """Return True if an instance fails at over twice the rate of a group, and not by chance.
+
+    A group that ``is_selected`` for its few failures may have been lucky, so it proves less.
     """
-    if not faults:
-        return
+    if own.failed * group.attempts <= 2 * group.failed * own.attempts:
+        return False
 
-    total = FailureCount(failed=0, attempts=0)
-    faultless = FailureCount(failed=0, attempts=0)
-    for instance_id, own in latest.items():
-        total = _sum_of(total, own)
-        if instance_id not in faults:
-            faultless = _sum_of(faultless, own)
-        yield
-
-    for instance_id, fault in list(faults.items()):
-        # A refused connection concerns one address, whatever the other instances do.
-        if fault.kind in ("failing", "flaky") and fault.detail != CONNECT:
-            own = latest[instance_id]
-            others = FailureCount(total.failed - own.failed, total.attempts - own.attempts)
-            stands_out = _fails_more(own, others) or _fails_more(own, faultless)
-            faults[instance_id] = fault._replace(stands_out=stands_out)
-        yield
+    limit = _CHANCE_IF_OTHERS_FAIL
+    if _works(group):
+        limit = _CHANCE_IF_DEAD if own.failed == own.attempts else _CHANCE_IF_OTHERS_WORK
+    return _chance_of(own, group) <= (limit / 10 if is_selected else limit)
 
 
-def _sum_of(first: FailureCount, second: FailureCount) -> FailureCount:
-    return FailureCount(first.failed + second.failed, first.attempts + second.attempts)
+def _chance_of(own: FailureCount, group: FailureCount) -> float:
+    """Return how likely the failures are divided like this, if all instances are alike.
 
-
-def _fails_more(own: FailureCount, group: FailureCount) -> bool:
-    """Return True if an instance fails at over twice the rate of a group of instances.
-
-    The test is ``own.failed / own.attempts >= (2 * group.failed + 1) / group.attempts``, without
-    the divisions. The ``+ 1`` demands enough attempts from a group that has no failures.
+    It is the first term of Fisher's exact test. At twice the rate, the others add at most as much.
     """
-    return own.failed * group.attempts >= (2 * group.failed + 1) * own.attempts
+    return exp(
+        _log_choices(own.attempts, own.failed)
+        + _log_choices(group.attempts, group.failed)
+        - _log_choices(own.attempts + group.attempts, own.failed + group.failed)
+    )
+
+
+def _log_choices(total: int, chosen: int) -> float:
+    return lgamma(total + 1) - lgamma(chosen + 1) - lgamma(total - chosen + 1)

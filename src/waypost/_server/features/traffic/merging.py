@@ -54,10 +54,7 @@ def excess(consumers: Sums, providers: Sums) -> Sums:
     missing_latency_share = _missing_share(sum(consumers.latency), sum(providers.latency))
     result = providers.latency_only(missing_latency_share)
 
-    # An attempt that could not connect never reached a provider, so it matches none of the
-    # providers' requests.
-    arrived_requests = consumers.requests - consumers.statuses.get(CONNECT, 0)
-    unaccounted_share = _missing_share(arrived_requests, providers.requests)
+    unaccounted_share = unaccounted_share_of(consumers, providers)
     result.provider_requests = providers.requests
     result.unaccounted = providers.requests * unaccounted_share
     result.requests = result.unaccounted
@@ -68,6 +65,14 @@ def excess(consumers: Sums, providers: Sums) -> Sums:
     result.redirects = max(0, providers.redirects - consumers.redirects)
     _add_excess_statuses(result, _status_differences(consumers, providers, unaccounted_share))
     return result
+
+
+def unaccounted_share_of(consumers: Sums, providers: Sums) -> float:
+    """Return the share of the providers' requests that the consumers have not reported."""
+    # An attempt that could not connect never reached a provider, so it matches none of the
+    # providers' requests.
+    arrived_requests = consumers.requests - consumers.statuses.get(CONNECT, 0)
+    return _missing_share(arrived_requests, providers.requests)
 
 
 def _excess_errors(consumers: Sums, providers: Sums, unaccounted_share: float) -> float:

@@ -34,6 +34,7 @@ from waypost._server.features.traffic.clock import TrafficClock
 from waypost._server.features.traffic.failing_routes import FailingRoutes
 from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.known_versions import KnownVersions
+from waypost._server.features.traffic.last_calls import LastCalls
 from waypost._server.features.traffic.report_cost import (
     CALLS_COST,
     REPORT_COST,
@@ -73,6 +74,7 @@ class Traffic:
     - ``store`` has the rates and latencies, in *slots* of ten seconds.
     - ``call_health`` finds the services whose calls fail.
     - ``instance_calls`` finds the instances that fail or are slow.
+    - ``last_calls`` finds the instances that get no calls.
     - ``_routes`` has the *routes*, such as "GET /orders/*", that fail most.
     """
 
@@ -94,6 +96,7 @@ class Traffic:
         self.store = TrafficStore(self._clock.now_s())
         self.call_health = CallHealth()
         self.instance_calls = InstanceCalls()
+        self.last_calls = LastCalls(catalog, self._clock)
         self._routes = FailingRoutes()
         self.since_ms = wall_ms()
 
@@ -109,6 +112,7 @@ class Traffic:
         yield from self.instance_calls.expire(self._clock.now_s())
         yield from self.call_health.judge(self._clock.now_s(), exists, self.store.unreported)
         yield from self._routes.expire(self._clock.now_s())
+        yield from self.last_calls.expire()
 
     def recent_calls(self, name: ServiceName) -> Steps[RecentCalls]:
         """Return a service's latest attempts. The caller must check the reader's grant."""
@@ -117,9 +121,13 @@ class Traffic:
             record = self._catalog().find(name, instance_id)
             return None if record is None else record.instance.version
 
+        return self.instance_calls.recent(name, version_of, self._clock.now_s(), self.silence_s)
+
+    @property
+    def silence_s(self) -> float:
+        """The time without a report which shows that a client has stopped calling."""
         # A client's next period only begins with its next call, so allow for a pause between them.
-        silence_s = self.interval_ms / 1000 + 2 * _LATE_S
-        return self.instance_calls.recent(name, version_of, self._clock.now_s(), silence_s)
+        return self.interval_ms / 1000 + 2 * _LATE_S
 
     def routes_of(self, name: ServiceName) -> list[FailingRoute]:
         """Return a service's failing routes. The caller must check that the reader may see them."""
@@ -250,6 +258,7 @@ class Traffic:
         for row in with_errors:
             self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
 
+        self.last_calls.add(reporter.source, name, attempts, ended_s)
         versions = self._store_attempts(reporter, name, attempts, period)
         age_s = self._clock.now_s() - began_s
         for callback in self.on_counts:

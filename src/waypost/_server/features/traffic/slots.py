@@ -8,11 +8,11 @@ fraction between 0 and 1.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
-from waypost._server.features.traffic.merging import merge
+from waypost._server.features.traffic.merging import merge, unaccounted_share_of
 from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
@@ -69,10 +69,28 @@ class Window(NamedTuple):
 
     slots: list[ServiceSlot]
     seconds: float
+    inner: Sequence[list[ServiceSlot]] = ()
+    """The window without those of its end slots that the calls of consumers reach beyond."""
 
     def versions(self) -> dict[str, Sums]:
-        """Return the attempts of both sides by version."""
-        return merged_by_version(self.slots)
+        """Return the attempts of both sides by version.
+
+        The two sides report different periods. If the rate changes near an end of the window, one
+        side therefore has calls inside it that the other has outside. Requests count as
+        unaccounted only as far as they remain so without either end.
+        """
+        merged = merged_by_version(self.slots)
+        for version, sums in merged.items():
+            for slots in self.inner if sums.unaccounted else ():
+                share = _unaccounted_share(slots, version)
+                sums.unaccounted = min(sums.unaccounted, share * sums.provider_requests)
+        return merged
+
+
+def _unaccounted_share(slots: list[ServiceSlot], version: str) -> float:
+    called = total_of(slot.called[version] for slot in slots if version in slot.called)
+    served = total_of(slot.served[version] for slot in slots if version in slot.served)
+    return unaccounted_share_of(called, served)
 
 
 class OpenSlot:

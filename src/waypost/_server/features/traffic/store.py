@@ -75,7 +75,8 @@ _OTHER_VERSIONS: Final = "\1"
 class StoredService:
     """The series and the latest slots of one service."""
 
-    __slots__ = ("recent", "summary", "summary_end", "total", "versions")
+    __slots__ = ("last_called", "last_expired_called", "recent", "summary", "summary_end", "total",
+                 "versions")  # fmt: skip
 
     def __init__(self, owner: str, slot_number: int) -> None:
         self.total = Series(owner, slot_number)
@@ -83,6 +84,10 @@ class StoredService:
         """The series of each version."""
         self.recent: dict[int, ServiceSlot] = {}
         """The closed slots of the window, by number."""
+        self.last_called = -SLOTS
+        """The latest slot for which a consumer has reported. At first, it is long past."""
+        self.last_expired_called = -SLOTS
+        """The latest such slot that has left the window."""
         self.summary: TrafficSummary | None = None
         self.summary_end = 0
         """The value of ``TrafficStore.end`` for which ``summary`` was computed."""
@@ -133,6 +138,8 @@ class TrafficStore:
         if service is None:
             return
         totals = self._assign_to_series(service, reporter, by_version, last_number)
+        if reporter.source != "provider":
+            service.last_called = max(service.last_called, last_number)
 
         period_s = ended_s - began_s
         overlaps = self._open_overlaps(began_s, ended_s)
@@ -307,7 +314,8 @@ class TrafficStore:
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
         for number in [closed for closed in service.recent if closed < self.end - WINDOW_SLOTS]:
-            del service.recent[number]
+            if service.recent.pop(number).called:
+                service.last_expired_called = number
 
         for version, series in list(service.versions.items()):
             if self._has_expired(series):
@@ -331,7 +339,26 @@ class TrafficStore:
         # Traffic that has just begun is not averaged over the time before it began.
         had_earlier_traffic = any(service.total.read(start - SPARKLINE_SLOTS, start).rate)
         began_s = start * SLOT_S if had_earlier_traffic else slots[0].began_s
-        return Window(slots, max(self.end * SLOT_S - began_s, 1.0))
+        seconds = max(self.end * SLOT_S - began_s, 1.0)
+        return Window(slots, seconds, self._inner_parts(service, slots))
+
+    def _inner_parts(
+        self, service: StoredService, slots: list[ServiceSlot]
+    ) -> list[list[ServiceSlot]]:
+        """Return a window without each end beyond which consumers have reported calls."""
+        start = self.end - WINDOW_SLOTS
+        ends: list[ServiceSlot | None] = []
+        if service.last_expired_called == start - 1:
+            ends.append(service.recent.get(start))
+        if service.last_called >= self.end:
+            ends.append(service.recent.get(self.end - 1))
+
+        parts = [[slot for slot in slots if slot is not end] for end in ends]
+        # The rate may have changed near both ends. A quiet middle shows nothing, however.
+        middle = [slot for slot in slots if slot not in ends]
+        if len(ends) > 1 and any(slot.served for slot in middle):
+            parts.append(middle)
+        return parts
 
     def summary(self, name: ServiceName) -> TrafficSummary | None:
         """Return a service's current figures, or None if there is no traffic."""

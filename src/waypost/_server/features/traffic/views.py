@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from waypost._protocol.native.diagnostics import (
     ConsumerTraffic,
     InstanceTraffic,
+    LastCall,
     ServiceTraffic,
     TrafficFigures,
     TrafficList,
@@ -33,8 +34,8 @@ from waypost._server.features.traffic.slots import WINDOW_SLOTS, Window
 from waypost._server.features.traffic.store import NO_VERSION
 from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.registry.metrics import Metric, Samples, metric
-from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.model import ServiceName
+from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
+from waypost.model import Record, ServiceName, is_drained
 
 EXPORTED_MAX: Final = 1_000
 """The maximum number of combinations of service, version and source in the metrics."""
@@ -95,11 +96,16 @@ async def service_traffic(
     sums_by_version = window.versions()
     version_figures = await _figures(window, sums_by_version.items())
     instances = await _instance_traffic(window, sums_by_version)
+    is_partial = summary.is_partial if summary else _has_dropped(traffic)
+    last_calls = await in_slices(traffic.last_calls.of(name, traffic.silence_s))
+    if is_partial:  # The dropped reports may have had calls to any instance.
+        last_calls = [(record, replace(last, idle_by=None)) for record, last in last_calls]
+    instances = await _with_idle(instances, last_calls)
     providers = _provider_figures(window, summary)
     versions = _active_versions(version_histories, version_figures)
 
     return ServiceTraffic(
-        is_partial=summary.is_partial if summary else _has_dropped(traffic),
+        is_partial=is_partial,
         current=summary,
         since_ms=traffic.since_ms,
         start_ms=traffic.unix_ms(end - SLOTS),
@@ -109,7 +115,25 @@ async def service_traffic(
         instances=instances,
         consumers=None if shown_as is None else await consumer_traffic(window, shown_as),
         providers=providers,
+        last_calls=[last for _, last in last_calls],
     )
+
+
+async def _with_idle(
+    rows: list[InstanceTraffic], last_calls: list[tuple[Record, LastCall]]
+) -> list[InstanceTraffic]:
+    """Give the idle instances figures of zero.
+
+    A drained instance gets them at once, because somebody waits to stop it. Any other instance may
+    only be between two calls, so it keeps the figures of the window.
+    """
+    by_key = {(row.id, row.version): row for row in rows}
+    zero = Sums().figures(1)
+    async for record, last in cooperatively(last_calls):
+        key = last.id, record.instance.version
+        if last.idle_by and (key not in by_key or is_drained(record)):
+            by_key[key] = InstanceTraffic(*key, zero)
+    return [by_key[key] for key in await sorted_cooperatively(by_key)]
 
 
 async def _histories(stored: Mapping[str, Series], end: int) -> dict[str, TrafficSeries]:
@@ -147,6 +171,8 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
     consumers = _InstanceSums(called, scale=_scale(called, (slot.called for slot in slots)))
     providers = _InstanceSums(served, scale=_scale(served, (slot.served for slot in slots)))
 
+    partly_served = {version for _, version in called.keys() - served.keys()}
+
     rows: list[InstanceTraffic] = []
     async for key in cooperatively(await sorted_cooperatively(called | served)):
         instance_id, version = key
@@ -159,6 +185,11 @@ async def _instance_traffic(window: Window, by_version: dict[str, Sums]) -> list
             # Some consumers cannot say which instance they call. Their calls would look unaccounted
             # for on every instance, so show the share of the whole version instead.
             figures = replace(figures, unaccounted=by_version[version].unaccounted_share)
+        elif figures.unaccounted and version in by_version and version not in partly_served:
+            # The sums by instance are not divided among the slots, so the two sides differ most
+            # after a change. An instance cannot have more unaccounted requests than its version.
+            most = by_version[version].unaccounted / (served[key].requests * providers.scale)
+            figures = replace(figures, unaccounted=min(figures.unaccounted, round(most, 3)))
         rows.append(InstanceTraffic(instance_id, version, figures))
     return rows
 

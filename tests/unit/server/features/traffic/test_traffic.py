@@ -292,11 +292,8 @@ async def test_rows_of_one_identity_leave_room_for_others(monkeypatch: pytest.Mo
     await harness.wait(20)
 
     figures = await harness.read()
-    assert (len(figures.instances), current_of(figures).requests, figures.is_partial) == (
-        1,
-        5,
-        False,
-    )
+    assert [row.id for row in figures.instances if row.current.requests] == ["i-1"]
+    assert (current_of(figures).requests, figures.is_partial) == (5, False)
     assert current_of(await harness.read("s-9")).is_partial
     assert (await harness.read("s-99")).is_partial
 

@@ -34,12 +34,15 @@ export const sourcesText = ({ sources, unaccounted }) =>
   (unaccounted === null ? "" : t(`, ${unaccountedText(unaccounted)} unaccounted`, `，${unaccountedText(unaccounted)} 无消费者上报`));
 
 /** Explains which calls the figures cover. */
-export const coverageText = ({ sources, unaccounted }) =>
+export const coverageText = (figures) => (figures.sources.length ? sourcedText(figures) : t("No new calls.", "没有新的调用。"));
+const sourcedText = ({ sources, unaccounted }) =>
   t(`Sources: ${sources.join(", ")}. `, `数据来源：${sources.join("、")}。`) +
   (hidesCalls({ sources })
     ? unseenText()
     : unaccounted === null
     ? t("No provider reports, so the calls of other consumers are missing.", "提供者没有上报，因此不含其他消费者的调用。")
+    : unaccounted < 0.005
+    ? t("No calls from other callers have been found.", "未发现其他调用方的请求。")
     : t(
         `Callers that do not report send ${unaccountedText(unaccounted)} of the requests.`,
         `提供者处理的请求中有 ${unaccountedText(unaccounted)} 没有消费者上报。`,
@@ -74,7 +77,8 @@ export const figureHeadings = (isOverview = false) =>
 
 /** Returns the cells below `figureHeadings`. Missing reports are never shown as zero. */
 export function figureCells(figures) {
-  const none = () => h("span.soft", { title: figures && hidesCalls(figures) ? unseenText() : t("no reports", "没有上报") }, "–");
+  const isUnseen = figures && (hidesCalls(figures) || !figures.sources.length);
+  const none = () => h("span.soft", { title: isUnseen ? coverageText(figures) : t("no reports", "没有上报") }, "–");
   if (!figures) return [none(), none(), none()];
   const { rate, error_rate, p99_ms, errors, requests } = figures;
   const p99 = p99_ms === null ? none() : latencyText(p99_ms);

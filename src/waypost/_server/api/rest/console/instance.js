@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { coverageText } from "./figures.js";
 import { pageOfChanges } from "./history.js";
 import { addressOf, badge, button, card, confirm, isUsable, reasonOf, serviceLink, stateOf, table } from "./parts.js";
-import { statusCard, trafficTiles } from "./traffic.js";
+import { lastCallNote, statusCard, trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
 export const title = () => place().id;
@@ -32,12 +32,16 @@ export async function show({ service, id, before }) {
     t("No health checks. The provider reports this instance's health.", "没有健康检查：健康状态由提供者自行上报。"),
   );
   const figures = traffic.instances.find((each) => each.id === id && each.version === instance.version)?.current;
+  const hasCalls = figures?.sources.length > 0;
+  const lastCall = traffic.last_calls.find((each) => each.id === id);
+  const isOutOfUse = instance.health !== "passing" || instance.weight === 0;
   return [
     heading,
     h("p", badge(stateOf(instance)), reasonOf(instance)),
     may.change(service) && h("div.row", actions(instance, `api/v1/${path}`, found.details.health.pickable === 1 && isUsable(instance))),
     h("div.tiles", trafficTiles(figures)),
-    figures && h("small", coverageText(figures)),
+    hasCalls && h("small", coverageText(figures)),
+    (isOutOfUse || !hasCalls) && lastCallNote(lastCall, traffic.since_ms, hasCalls),
     statusCard({ current: figures }),
     h(
       "div.columns",

@@ -42,7 +42,11 @@ export function trafficTiles(current) {
   const rejected = statusesOf(current).reduce((sum, [status, count]) => sum + (isClientError(status) ? count : 0), 0);
   const latency = (ms) => (ms === null ? "–" : latencyText(ms));
   return [
-    tile(titles[0], rateText(rate), t("last 30 s, with retries", "最近 30 秒，含重试")),
+    tile(
+      titles[0],
+      rateText(rate),
+      current.sources.length ? t("last 30 s, with retries", "最近 30 秒，含重试") : t("no new calls", "没有新的调用"),
+    ),
     tile(
       titles[1],
       error_rate === null ? "–" : percentText(error_rate),
@@ -56,6 +60,23 @@ export function trafficTiles(current) {
       ? tile(titles[2], overdueText(current), `p99 ${latency(p99_ms)}`, hangTone(current))
       : tile(titles[2], latency(p99_ms), `p50 ${latency(p50_ms)}`),
   ];
+}
+
+/** Says whether an instance that has no current calls, or is drained, is known to get none. */
+export function lastCallNote(last, since_ms, hasCalls) {
+  const [time, since] = [timeText(last?.time_ms ?? 0), timeText(since_ms)];
+  const when = last?.time_ms
+    ? t(`The last call was reported at ${time}. `, `最后一次调用上报于 ${time}。`)
+    : t(`No call has been reported since this node started at ${since}. `, `此节点自 ${since} 启动以来没有收到调用上报。`);
+  const verdicts = {
+    provider: t("The instance itself reports its calls, and has had no new one.", "实例自行上报其调用，此后没有新的调用。"),
+    callers: t(
+      "The callers that report now call only other instances. Other callers cannot be seen.",
+      "上报的调用方目前只调用其他实例。无法看到其他调用方。",
+    ),
+  };
+  const unknown = t("Nobody reports whether the instance gets calls now.", "目前没有上报能说明该实例是否仍被调用。");
+  return h("p.verdict.last-call", when, verdicts[last?.idle_by] ?? (!hasCalls && unknown));
 }
 
 /** Returns the reasons why the figures are missing or may be wrong. */

@@ -1,0 +1,132 @@
+"""Remember the last call to each instance, and tell an idle instance from an unmeasured one.
+
+A client without calls sends no reports, so silence alone proves nothing. An instance is *idle* only
+if it has a *witness*, which would have reported a call: its own provider, or callers that go on
+reporting their calls to other instances. Times are in seconds, on a clock that never jumps.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.native.diagnostics import LastCall, Witness
+from waypost._protocol.reports.traffic import InstanceCounts, TrafficSource
+from waypost._server.catalog.state import Catalog
+from waypost._server.features.traffic.clock import TrafficClock
+from waypost._server.features.traffic.series import SLOT_S
+from waypost._server.features.traffic.slots import WINDOW_SLOTS
+from waypost._server.runtime.chunking import Steps
+from waypost.model import InstanceId, Record, ServiceName
+
+_RECENT_S: Final = WINDOW_SLOTS * SLOT_S
+"""How long a caller's report shows what the callers can see, apart from its interval."""
+_EXPIRY_INTERVAL_S: Final = 60
+"""The time between two searches for the entries of removed instances."""
+
+
+class _Instance(msgspec.Struct, gc=False):
+    called_s: float = -inf
+    """The time of the latest report with an attempt."""
+    provider: int | None = None
+    """The incarnation that has reported its own requests. The next one may have no server hook."""
+    has_connections: bool = False
+    """Whether a TCP proxy has connected. Such a connection can carry unseen calls for days."""
+
+
+class _Service(msgspec.Struct, gc=False):
+    instances: dict[InstanceId, _Instance] = {}
+    named_s: float = -inf
+    """The time of the latest report of a caller that sees which instance gets each call."""
+    unnamed_s: float = -inf
+    """The time of the latest report of a caller that does not."""
+
+
+class LastCalls:
+    """The last call to each instance, for as long as it is registered."""
+
+    def __init__(self, catalog: Callable[[], Catalog], clock: TrafficClock) -> None:
+        self._catalog = catalog
+        self._clock = clock
+        self._services: dict[ServiceName, _Service] = {}
+        self._started_s = clock.now_s()
+        self._last_expiry_s = self._started_s
+
+    def add(
+        self, source: TrafficSource, name: ServiceName, rows: list[InstanceCounts], now_s: float
+    ) -> None:
+        """Note the attempts of a report, in which the ids of unknown instances are ""."""
+        service = self._services.get(name) or self._services.setdefault(name, _Service())
+        for row in rows:
+            if source == "tcp" or (source != "provider" and not row.id):
+                service.unnamed_s = max(service.unnamed_s, now_s)
+            elif source != "provider":
+                service.named_s = max(service.named_s, now_s)
+            if not row.id:
+                continue
+
+            instance = service.instances.get(row.id)
+            if instance is None:
+                instance = service.instances[row.id] = _Instance()
+            instance.called_s = max(instance.called_s, now_s)
+            if source == "tcp":
+                instance.has_connections = True
+            elif source == "provider":
+                record = (self._catalog().service(name) or {}).get(row.id)
+                instance.provider = record.instance.incarnation if record else None
+
+    def of(self, name: ServiceName, silence_s: float) -> Steps[list[tuple[Record, LastCall]]]:
+        """Return the instances that have had a call or are idle.
+
+        ``silence_s`` is the time within which every call is reported.
+        """
+        service = self._services.get(name)
+        if service is None:
+            return []
+
+        found: list[tuple[Record, LastCall]] = []
+        records = self._catalog().service(name) or {}
+        for instance_id in list(records):
+            if (record := records.get(instance_id)) is not None:
+                instance = service.instances.get(instance_id) or _Instance()
+                witness = self._witness(service, instance, record, silence_s)
+                was_called = instance.called_s > -inf
+                time_ms = self._clock.unix_ms(instance.called_s) if was_called else None
+                if was_called or witness:
+                    found.append((record, LastCall(instance_id, time_ms, witness)))
+            yield
+        return found
+
+    def _witness(
+        self, service: _Service, instance: _Instance, record: Record, silence_s: float
+    ) -> Witness | None:
+        """Return who shows that an instance is idle, or None if it is called or nobody knows."""
+        now_s = self._clock.now_s()
+        quiet_since_s = max(instance.called_s, self._started_s)
+        if now_s - quiet_since_s <= silence_s:
+            return None
+        if instance.provider == record.instance.incarnation and not record.suspect:
+            return "provider"
+
+        recent_s = now_s - _RECENT_S - silence_s
+        if instance.has_connections or service.unnamed_s > recent_s:
+            return None
+        # Callers whose reports end together with the instance's may merely have stopped reporting.
+        return "callers" if service.named_s > max(recent_s, quiet_since_s + silence_s / 2) else None
+
+    def expire(self) -> Steps[None]:
+        """Forget the instances that are no longer registered."""
+        now_s = self._clock.now_s()
+        if now_s - self._last_expiry_s < _EXPIRY_INTERVAL_S:
+            return
+        self._last_expiry_s = now_s
+
+        for name, service in list(self._services.items()):
+            for instance_id in list(service.instances):
+                if instance_id not in (self._catalog().service(name) or {}):
+                    service.instances.pop(instance_id, None)
+                yield
+            if not self._catalog().service(name):
+                self._services.pop(name, None)
+            yield
