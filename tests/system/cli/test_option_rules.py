@@ -34,6 +34,7 @@ up: --without --allow-outside
 proxy: --access-log --host --name --allow-host --upstream-ca
 resolve: --one --health --tag --zone --meta --version
 list services: --site
+list matches: --limit
 status: --details
 history: --id --since --limit
 drain: --deadline --host --reason --undo

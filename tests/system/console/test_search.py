@@ -15,6 +15,7 @@ from tests.support.waiting import TIMEOUT_S
 from waypost._server.app import Server
 
 MARKUP = "<img/src=x>"
+SECOND_PAGE = "51\N{EN DASH}60 of 60"
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +59,7 @@ def test_one_field_finds_an_instance_and_a_key(node: Server, page: Page) -> None
         assert faults_of(page) == []
     page.get_by_role("button", name="Next").click()
     page.reload()
-    expect(main).to_contain_text("51–60 of 60")
+    expect(main).to_contain_text(SECOND_PAGE)
     page.get_by_role("button", name="Previous").click()
     page.get_by_role("link", name="flags/blue").click()
     expect(main).to_contain_text("hunter2")
@@ -72,9 +73,9 @@ def test_overview_trims_its_filters_and_keeps_its_page(node: Server, page: Page)
     expect(services.locator("tbody tr")).to_have_count(1)
     services.get_by_label("Name").fill("")
     services.get_by_role("button", name="Next").click()
-    expect(services).to_contain_text("51–60 of 60")
+    expect(services).to_contain_text(SECOND_PAGE)
     page.reload()
-    expect(services).to_contain_text("51–60 of 60")
+    expect(services).to_contain_text(SECOND_PAGE)
     expect(services.locator("tbody tr")).to_have_count(10)
 
 

@@ -53,6 +53,8 @@ async def test_large_service_resolves_like_a_small_one(server: LocalServer) -> N
     [
         ("one-service", 5_000, "xDS"),
         ("one-service", 5_000, "/ten"),
+        ("one-service", 5_000, "/search"),
+        ("many-services", 5_000, "/search"),
         ("even", 1_000, "pipelined"),
         *(
             pytest.param(shape, 20_000, "", marks=[pytest.mark.prove, pytest.mark.timeout(900)])
