@@ -65,7 +65,7 @@ def test_switch_of_the_engine_leaves_no_uncommitted_write(node: NodeProcess, pag
 
     poll_until(lambda: not uncommitted(), "no write is reported as uncommitted")
     expect(page.locator("main")).to_contain_text("When is a write committed?")
-    expect(page.locator("main")).not_to_contain_text("Not committed")
+    expect(page.locator("main")).not_to_contain_text("may still be committed")
 
 
 def test_page_judges_a_write_by_what_is_known_about_it(node: NodeProcess, page: Page) -> None:
@@ -76,16 +76,16 @@ def test_page_judges_a_write_by_what_is_known_about_it(node: NodeProcess, page: 
     page.route("**/api/v1/consensus*", lambda route: route.fulfill(json=report))
     main = page.locator("main")
 
-    # The first write is from a cluster of one. The leader died before it timed the second one.
     timed = {"id": "1", "index": 1, "committed_ms": 2, "on_disk_ms": {"a": 2}, "members": ["a"]}
-    untimed = {"id": "2", "index": status["revision"], "time_ms": status["wall_ms"] + 1000}
-    report["events"] = [write | timed, write | untimed]
+    pending = {"id": "2", "index": 10**6, "time_ms": status["wall_ms"] + 1000}
+    report["events"] = [write | timed, write | pending]
     page.goto(f"http://{node.http}/#/consensus")
+    expect(main).to_contain_text("may still be committed")
+
+    # The leader dies and loses its trace. The earlier write is from a cluster of one.
+    report["events"] = []
     expect(main).to_contain_text("when 1 of 1 members had stored it")
     expect(main).not_to_contain_text("node b")
-
-    report["events"] = [write | {"id": "3", "index": 10**6, "time_ms": status["wall_ms"] + 2000}]
-    expect(main).to_contain_text("may still be committed")
     page.unroute_all(behavior="wait")
 
 

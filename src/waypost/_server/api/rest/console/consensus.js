@@ -27,10 +27,7 @@ async function explanation({ status, quorum }) {
     ];
   }
   const { members, events } = await get("consensus");
-  // A cached write may never get its timing, such as when its leader has died. It is only known to be
-  // uncommitted until the log has reached its index.
-  const isUntimed = (each) => each.kind === "write" && each.committed_ms === undefined;
-  const all = remember(events).filter((each) => !isUntimed(each) || each.index > status.revision);
+  const all = remember(events);
   const shown = replay ? replay.steps.slice(0, replay.at + 1) : all;
   const cluster = {
     ...status,
@@ -76,6 +73,10 @@ async function explanation({ status, quorum }) {
 
 /** Caches new events and returns all events, sorting near-simultaneous ones causally due to clock skew. */
 function remember(events) {
+  // A pending write that is no longer reported, such as after its leader has died, may be committed by now.
+  const reported = new Set(events.map((each) => each.id));
+  for (const { id, kind, committed_ms } of known.values())
+    if (kind === "write" && committed_ms === undefined && !reported.has(id)) known.delete(id);
   for (const each of events)
     known.set(each.id, { ...each, time_ms: known.get(each.id)?.time_ms ?? each.time_ms });
   const rank = (each) => each.round * 10 + (KINDS.includes(each.kind) ? KINDS.indexOf(each.kind) : 9);
