@@ -233,7 +233,7 @@ def _facts_of(shown: _Description) -> "dict[str, Sequence[str | Text]]":
         "Mutual TLS": protection_lines(details.mtls) if details.mtls else [],
         "Checks": _check_lines(shown.checks),
         "Overrides": [override_text(override) for override in shown.overrides],
-        "Versions": [_version_text(version) for version in details.versions] or ["none"],
+        "Versions": [_version_text(version, traffic) for version in details.versions] or ["none"],
         "Split": [shares_text(shares) or "none"],
         "Rollout": [_rollout_text(shown.rollout), *_rejected_routes(shown)],
         "Traffic": [_traffic_text(traffic), *_report_lines(traffic, details.versions)],
@@ -345,9 +345,14 @@ def _route_lines(traffic: ServiceTraffic) -> list[str]:
     return list(map(output.route_text, routes))
 
 
-def _version_text(shown: VersionShare) -> str:
+def _version_text(shown: VersionShare, traffic: ServiceTraffic) -> str:
     verdict = f"{shown.verdict} (not measured)" if shown.is_unmeasured else shown.verdict
     facts = f"{verdict}, {shown.healthy} usable, {shown.share:g}% of the calls"
+
+    # Callers avoid a version that fails, so it may get far less than its share.
+    calls = {row.version: row.current.requests for row in traffic.versions if row.current}
+    if (total := sum(calls.values())) and (len(calls) > 1 or shown.share < 100):
+        facts += f" wanted, {calls.get(shown.version, 0):,} of {total:,} reported"
     return f"{shown.version or '(none)'}: {facts}. {shown.why}"
 
 

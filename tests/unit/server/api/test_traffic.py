@@ -234,6 +234,19 @@ async def test_attempt_counts_for_the_version_at_its_start() -> None:
         assert [version for _, _, version, *_ in reporter.tally.attempts] == ["1"]
 
 
+async def test_describe_shows_the_reported_calls_beside_the_wanted_share() -> None:
+    async with traffic_harness() as harness:
+        for version in "12":
+            await harness.server.register("orders", f"o-{version}", version=version)
+        rows = [InstanceCounts("o-1", "1", Counts(411)), InstanceCounts("o-2", "2", Counts(1))]
+        harness.traffic.report("", TrafficReport("edge", 1, {"orders": rows}))
+        await harness.close_slots()
+
+        screen = await described(harness.address, "orders")
+
+    assert "50% of the calls wanted, 1 of 412 reported." in screen
+
+
 async def test_describe_warns_of_calls_to_a_version_without_a_share() -> None:
     async with traffic_harness() as harness:
         rows = [InstanceCounts("o-1", "1", Counts(20))]
