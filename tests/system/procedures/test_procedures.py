@@ -42,6 +42,7 @@ ELSEWHERE = {
     "Let a machine deploy programs": "tests/unit/security/test_machine_tokens.py",
     "Let a service call another one": "tests/system/docs/test_tutorial.py",
     "Scrape your services": "tests/system/docs/test_tutorial.py",
+    "Search": "tests/system/console/test_search.py",
     "See what runs where": "tests/system/cli/test_ps.py",
     "Watch workers and jobs": "tests/system/scenarios/test_programs.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
