@@ -136,7 +136,8 @@ async def _add_differences(
 
 
 def _differences(before: Record, after: Record) -> list[Difference]:
-    old, new = _field_texts(before), _field_texts(after)
+    old = _field_texts(before)
+    new = _field_texts(after)
     return [
         Difference(field, old.get(field, ""), new.get(field, ""))
         for field in old | new
