@@ -50,8 +50,9 @@ async def test_drained_instance_shows_zero_soon_and_lastingly(
     await harness.send(60, (source, "i-1"), (source, "i-2"))
     assert await harness.drained() == ([pytest.approx(10)], None, LAST_MS)
 
+    others: list[tuple[TrafficSource, str]] = [(source, "i-2")] if witness == "callers" else []
     for seconds in 10, 4_000:
-        await harness.send(seconds, *([(source, "i-2")] if witness == "callers" else []))
+        await harness.send(seconds, *others)
         at_once(harness.traffic.judge_calls(lambda _: True))
         assert await harness.drained() == ([0], witness, LAST_MS)
 
