@@ -82,12 +82,18 @@ def test_split_shows_the_actual_share_beside_the_wanted_one(console: Console) ->
     calls, sources = {"1.0": 411, "2.0": 1}, ["python"]
 
     def with_calls(_: dict[str, Any]) -> dict[str, Any]:
-        figures = {"errors": 0, "error_rate": 0, "p99_ms": 2, "statuses": {}, "unaccounted": None}
+        figures: dict[str, Any] = {
+            "errors": 0,
+            "error_rate": 0,
+            "p99_ms": 2,
+            "statuses": {},
+            "unaccounted": None,
+        }
         rows = [
             {"version": name, "current": figures | {"requests": n, "rate": n, "sources": sources}}
             for name, n in calls.items()
         ]
-        series = {"rate": [], "error_rate": [], "p99_ms": []}
+        series: dict[str, Any] = {"rate": [], "error_rate": [], "p99_ms": []}
         return {"series": series, "versions": [row | {"series": series} for row in rows]}
 
     console.amend("traffic/uneven", with_calls)
@@ -176,7 +182,7 @@ def test_rollback_card_omits_later_failures(console: Console) -> None:
     ended = {"state": "rolled_back", "started_ms": 2000, "since_ms": 4000}
     failing = {"service": "undone", "version": "2.0", "failures": 977, "statuses": {"503": 977}}
     times = {"GET /earlier": (0, 1000), "GET /during": (3000, 9000), "GET /later": (5000, 9000)}
-    routes = [
+    routes: list[dict[str, Any]] = [
         failing | {"route": route, "instances": [], "first_ms": first_ms, "last_ms": last_ms}
         for route, (first_ms, last_ms) in times.items()
     ]
