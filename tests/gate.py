@@ -131,6 +131,9 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # The README and the console
     "system/platforms/test_laptop.py": ("test_readme_example_works_unchanged",),
     "system/cli/test_main.py": ("test_module_entry_point_prints_the_version",),
+    "system/console/test_keys_and_tokens.py": ("test_edit_keeps_every_other_byte_or_is_refused",),
+    "system/console/test_search.py": (),
+    "system/console/test_service_page.py": ("test_dialog_keeps_its_target",),
     "system/console/test_login.py": (
         "test_cookie_that_another_port_receives_is_useless",
         "test_viewer_sees_every_view_behind_a_proxy",

@@ -197,20 +197,11 @@ def deploy(
     names = [name.strip() for name in targets.split(",") if name.strip()]
     if not names and sys.platform != "linux":
         raise click.UsageError("The programs run on Linux. Name such machines with --ssh.")
-    if project_folder is None:
-        if env_file or rollback:
-            raise click.UsageError("--env-file and --rollback need --from. Add '--from .'.")
-        if names and not (folder or "").startswith("/"):
-            raise click.UsageError(
-                "Name your project, as in '--from .', or give the absolute path of a FOLDER that "
-                "is already on the machines."
-            )
-    elif folder is not None:
-        raise click.UsageError("With --from, Waypost chooses the folder. Remove FOLDER.")
-    if rollback and (restart or remove):
-        raise click.UsageError("--rollback excludes --restart and --remove. Choose one of them.")
-    if remove and env_file:
-        raise click.UsageError("A removal needs no variables. Omit --env-file.")
+    if names and project_folder is None and not (folder or "").startswith("/"):
+        raise click.UsageError(
+            "Name your project, as in '--from .', or give the absolute path of a FOLDER that is "
+            "already on the machines."
+        )
 
     path = folder if folder and names else str(Path(folder or project_folder or ".").absolute())
     options = DeployOptions(

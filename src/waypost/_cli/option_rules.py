@@ -66,7 +66,12 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--engine=etcd", "--etcd"),
         Needs("--etcd --etcd-prefix --anyway", "--engine=etcd"),
     ),
-    "deploy": (Excludes("--remove", "--restart --now"),),
+    "deploy": (
+        Excludes("--remove", "--restart --now --rollback --env-file"),
+        Excludes("--rollback", "--restart"),
+        Excludes("--from", "FOLDER"),
+        Needs("--env-file --rollback", "--from"),
+    ),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
     "logs": (Excludes("--follow", "--until"),),

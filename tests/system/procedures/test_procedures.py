@@ -32,6 +32,7 @@ ELSEWHERE = {
     "History": "tests/system/docs/test_pages.py",
     "Install Waypost": "tests/dist.py",
     "Keep tokens in files": "tests/system/cli/test_run_token.py",
+    "Keys and locks": "tests/system/console/test_keys_and_tokens.py",
     "Know when a service is missing": "tests/unit/server/features/diagnostics/test_missing.py",
     "Log in": "tests/system/console",
     "Loggers": "tests/unit/test_loggers.py",
@@ -45,6 +46,7 @@ ELSEWHERE = {
     "Search": "tests/system/console/test_search.py",
     "See what runs where": "tests/system/cli/test_ps.py",
     "Watch workers and jobs": "tests/system/scenarios/test_programs.py",
+    "Tokens and audit": "tests/system/console/test_keys_and_tokens.py",
     "Use a reverse proxy": "tests/system/security/test_proxies.py",
     "Where a node stores its data": "tests/system/cli/test_state_folder.py",
 }
