@@ -6,6 +6,7 @@ Run ``python -m tests.system.console.screenshots FOLDER [--services 1000] [--sec
 
 import argparse
 import asyncio
+import itertools
 import resource
 import tempfile
 from collections.abc import Callable
@@ -16,16 +17,21 @@ from typing import Any
 import httpx2
 
 from tests.support import applications
-from tests.support.browser import VIEWS, chromium, faults_of
+from tests.support.browser import chromium, faults_of
 from tests.support.nodes import server_in_thread
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import WAYPOST, run_process
 from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.system.console.long_names import LONG_VIEWS, add_long_names
 from tests.system.console.shop import SHOP, Service, Shop, shop_of
 from waypost import Registration
 from waypost._protocol.native.commands import Attach, Command, RecordRun
 
-SCREENS = {"desktop": (1400, 900, "dark"), "phone": (390, 800, "light")}
+WIDTHS = 1280, 390
+SET_THEME = """(theme) => {
+    localStorage.waypostTheme = theme;
+    dispatchEvent(new Event("refresh"));
+}"""
 DOCS_VIEWS = ("service?service=orders", "overview", "dependencies", "cluster")
 """The service comes first, because its picture has to show the rollout before it completes."""
 DOCS_SIZE = {"width": 1400, "height": 765}
@@ -73,18 +79,21 @@ async def deploy(shop: Shop, http: httpx2.AsyncClient, seconds: float) -> None:
 
 
 def photograph(url: str, folder: Path, only: str) -> None:
+    """Take pictures of each page at both widths and in both themes, and print its faults."""
+    add_long_names(url)
     with chromium() as page:
-        for screen, (width, height, scheme) in SCREENS.items():
-            page.set_viewport_size({"width": width, "height": height})
-            page.emulate_media(color_scheme=scheme)
-            for view in (*VIEWS, "service?service=stock", "dependencies?service=accounts"):
-                name = view.replace("?service=orders", "", view in VIEWS)
-                name = "".join(each if each.isalnum() else "-" for each in name)
-                if only in name:
-                    page.goto(f"{url}#/{view}")
-                    page.wait_for_selector("main section")
-                    page.screenshot(path=folder / f"{name}-{screen}.png", full_page=True)
-                    print(name, screen, *faults_of(page)[:5], flush=True)
+        for view in (*LONG_VIEWS, "service?service=stock", "dependencies?service=accounts"):
+            name = "".join(each if each.isalnum() else "-" for each in view)[:40]
+            if only not in name:
+                continue
+            page.goto("about:blank")  # Otherwise, the previous view would match the selector.
+            page.goto(f"{url}#/{view}")
+            page.wait_for_selector("main section")
+            for width, theme in itertools.product(WIDTHS, ("light", "dark")):
+                page.set_viewport_size({"width": width, "height": 800})
+                page.evaluate(SET_THEME, theme)
+                page.screenshot(path=folder / f"{name}-{width}-{theme}.png", full_page=True)
+                print(name, width, theme, *faults_of(page)[:5], flush=True)
 
 
 def photograph_for_docs(url: str, folder: Path) -> None:
