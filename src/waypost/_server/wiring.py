@@ -86,7 +86,9 @@ def build_features(
 
     routing = RoutingOperations(registry)
     load_rounds = LoadRounds(peers, lambda: node.catalog)
-    traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, peers)
+    traffic = Traffic(
+        lambda: node.catalog, node.clock, node.wall_ms, peers, lambda: node.is_cut_off
+    )
     addresses = AddressIndexes(lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock()))
     node.on_tick.extend((traffic.tick, addresses.tick))
     node.on_stop.extend((load_rounds.close, traffic.close))

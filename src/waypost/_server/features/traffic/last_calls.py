@@ -18,7 +18,7 @@ from waypost._server.features.traffic.clock import TrafficClock
 from waypost._server.features.traffic.series import SLOT_S
 from waypost._server.features.traffic.slots import WINDOW_SLOTS
 from waypost._server.runtime.chunking import Steps
-from waypost.model import InstanceId, Record, ServiceName
+from waypost.model import InstanceId, Record, Revision, ServiceName
 
 _RECENT_S: Final = WINDOW_SLOTS * SLOT_S
 """How long a caller's report shows what the callers can see, apart from its interval."""
@@ -31,6 +31,8 @@ class _Instance(msgspec.Struct, gc=False):
     """The time of the latest report with an attempt."""
     provider: int | None = None
     """The incarnation that has reported its own requests. The next one may have no server hook."""
+    checked_revision: Revision | None = None
+    """The service's revision when ``provider`` was set. Until it changes, no record is decoded."""
     has_connections: bool = False
     """Whether a TCP proxy has connected. Such a connection can carry unseen calls for days."""
 
@@ -41,23 +43,41 @@ class _Service(msgspec.Struct, gc=False):
     """The time of the latest report of a caller that sees which instance gets each call."""
     unnamed_s: float = -inf
     """The time of the latest report of a caller that does not."""
+    missed_s: float = -inf
+    """The time of the latest partial or dropped report, which may hide calls to any instance."""
 
 
 class LastCalls:
     """The last call to each instance, for as long as it is registered."""
 
-    def __init__(self, catalog: Callable[[], Catalog], clock: TrafficClock) -> None:
+    def __init__(
+        self, catalog: Callable[[], Catalog], clock: TrafficClock, is_cut_off: Callable[[], bool]
+    ) -> None:
+        self._is_cut_off = is_cut_off
         self._catalog = catalog
         self._clock = clock
         self._services: dict[ServiceName, _Service] = {}
-        self._started_s = clock.now_s()
-        self._last_expiry_s = self._started_s
+        self._connected_s = clock.now_s()
+        """The time since which this node has been running and receiving its peers' reports."""
+        self._last_expiry_s = self._connected_s
+
+    def tick(self) -> None:
+        """Restart the quiet period of every instance while the node has no quorum."""
+        if self._is_cut_off():
+            self._connected_s = self._clock.now_s()
+
+    def note_missed(self, name: ServiceName, at_s: float) -> None:
+        """Restart the quiet period of a service's instances, because calls were not reported."""
+        if self._catalog().service(name):
+            service = self._services.setdefault(name, _Service())
+            service.missed_s = max(service.missed_s, at_s)
 
     def add(
         self, source: TrafficSource, name: ServiceName, rows: list[InstanceCounts], now_s: float
     ) -> None:
         """Note the attempts of a report, in which the ids of unknown instances are ""."""
         service = self._services.get(name) or self._services.setdefault(name, _Service())
+        revision = self._catalog().service_revision(name) if source == "provider" else None
         for row in rows:
             if source == "tcp" or (source != "provider" and not row.id):
                 service.unnamed_s = max(service.unnamed_s, now_s)
@@ -72,7 +92,8 @@ class LastCalls:
             instance.called_s = max(instance.called_s, now_s)
             if source == "tcp":
                 instance.has_connections = True
-            elif source == "provider":
+            elif source == "provider" and instance.checked_revision != revision:
+                instance.checked_revision = revision
                 record = (self._catalog().service(name) or {}).get(row.id)
                 instance.provider = record.instance.incarnation if record else None
 
@@ -85,6 +106,7 @@ class LastCalls:
         if service is None:
             return []
 
+        self.tick()  # The node may have lost its quorum since the last tick.
         found: list[tuple[Record, LastCall]] = []
         records = self._catalog().service(name) or {}
         for instance_id in list(records):
@@ -103,14 +125,14 @@ class LastCalls:
     ) -> Witness | None:
         """Return who shows that an instance is idle, or None if it is called or nobody knows."""
         now_s = self._clock.now_s()
-        quiet_since_s = max(instance.called_s, self._started_s)
-        if now_s - quiet_since_s <= silence_s:
+        quiet_since_s = max(instance.called_s, service.missed_s, self._connected_s)
+        if now_s - quiet_since_s <= silence_s or instance.has_connections:
             return None
         if instance.provider == record.instance.incarnation and not record.suspect:
             return "provider"
 
         recent_s = now_s - _RECENT_S - silence_s
-        if instance.has_connections or service.unnamed_s > recent_s:
+        if service.unnamed_s > recent_s:
             return None
         # Callers whose reports end together with the instance's may merely have stopped reporting.
         return "callers" if service.named_s > max(recent_s, quiet_since_s + silence_s / 2) else None

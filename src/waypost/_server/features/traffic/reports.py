@@ -84,6 +84,7 @@ class Traffic:
         clock: Callable[[], int],
         wall_ms: Callable[[], int],
         peers: PeerChannels,
+        is_cut_off: Callable[[], bool],
     ) -> None:
         self.on_counts: list[OnCounts] = []
         """Callbacks that run for every service in every report of the cluster."""
@@ -96,7 +97,7 @@ class Traffic:
         self.store = TrafficStore(self._clock.now_s())
         self.call_health = CallHealth()
         self.instance_calls = InstanceCalls()
-        self.last_calls = LastCalls(catalog, self._clock)
+        self.last_calls = LastCalls(catalog, self._clock, is_cut_off)
         self._routes = FailingRoutes()
         self.since_ms = wall_ms()
 
@@ -199,6 +200,7 @@ class Traffic:
         if not self._quota.admits(identity, now_s):
             for name in report.services:
                 self.store.note_dropped(name, now_s)
+                self.last_calls.note_missed(name, now_s)
             raise Overloaded(
                 "The clients of this tenant send too many traffic reports. Discard this report, "
                 "and follow the interval in the responses."
@@ -236,6 +238,7 @@ class Traffic:
         if report.is_partial:
             for name in report.services | report.calls:
                 self.store.note_partial(name, ended_s)
+                self.last_calls.note_missed(name, ended_s)
 
         cost += CALLS_COST * len(report.calls)
         self._pace.rows += cost
@@ -304,6 +307,7 @@ class Traffic:
 
         A closed slot accepts no more reports, and its figures can be read.
         """
+        self.last_calls.tick()
         now_s = self._clock.now_s()
         interval_s = max(self.shortest_s, self._pace.required_s)
         self._pace.adjust(now_s, interval_s)

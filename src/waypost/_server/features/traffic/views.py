@@ -98,8 +98,6 @@ async def service_traffic(
     instances = await _instance_traffic(window, sums_by_version)
     is_partial = summary.is_partial if summary else _has_dropped(traffic)
     last_calls = await in_slices(traffic.last_calls.of(name, traffic.silence_s))
-    if is_partial:  # The dropped reports may have had calls to any instance.
-        last_calls = [(record, replace(last, idle_by=None)) for record, last in last_calls]
     instances = await _with_idle(instances, last_calls)
     providers = _provider_figures(window, summary)
     versions = _active_versions(version_histories, version_figures)

@@ -2,6 +2,7 @@
 
 import random
 from collections.abc import Callable, Iterator
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -9,8 +10,10 @@ from msgspec.structs import replace
 from tests.unit.server.features.traffic.test_traffic import EPOCH_S, TrafficHarness, counts
 from waypost._protocol.reports.traffic import InstanceCounts, TrafficReport, TrafficSource
 from waypost._server.features.traffic.instance_calls import InstanceCalls
+from waypost._server.features.traffic.report_limits import ReportQuota
 from waypost._server.features.traffic.slots import Reporter
 from waypost._server.runtime.chunking import at_once
+from waypost.errors import Overloaded
 from waypost.model import Record
 
 
@@ -76,6 +79,46 @@ async def test_zero_is_not_claimed_without_a_witness(
     harness.incarnation += 1
     await harness.send(120, *after)
     assert await harness.drained() == ([], None, LAST_MS)
+
+
+async def test_zero_is_not_claimed_without_a_quorum_or_just_after() -> None:
+    harness = DrainedHarness()
+    await harness.send(60, ("provider", "i-1"))
+    harness.is_cut_off = True
+    await harness.send(30)
+    assert (await harness.drained())[1] is None
+
+    harness.is_cut_off = False
+    for witness in None, "provider":
+        await harness.send(5)
+        assert (await harness.drained())[1] == witness
+
+
+async def test_silent_provider_does_not_rule_out_an_open_connection() -> None:
+    harness = DrainedHarness()
+    await harness.send(60, ("provider", "i-1"), ("tcp", "i-1"))
+    await harness.send(120)
+    assert await harness.drained() == ([], None, LAST_MS)
+
+
+@pytest.mark.parametrize("is_dropped", [False, True], ids=["partial", "dropped"])
+async def test_incomplete_report_restarts_the_quiet_period(*, is_dropped: bool) -> None:
+    harness = DrainedHarness()
+    await harness.send(60, ("python", "i-1"), ("python", "i-2"))
+    for _ in range(6):
+        await harness.send(5, ("python", "i-2"))
+        rows = {"orders": [InstanceCounts("i-2", "2", counts(50))]}
+        report = TrafficReport("", 5_000, rows, is_partial=not is_dropped)
+        if is_dropped:
+            no_room = patch.object(ReportQuota, "admits", return_value=False)
+            with no_room, pytest.raises(Overloaded):
+                harness.traffic.report("", report)
+        else:
+            harness.traffic.report("", report)
+        assert (await harness.drained())[1] is None
+
+    await harness.send(10, ("python", "i-2"))
+    assert await harness.drained() == ([0], "callers", LAST_MS)
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -37,11 +37,13 @@ class TrafficHarness:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.versions = ["1", "2"]
+        self.is_cut_off = False
         self.traffic = Traffic(
             lambda: cast("Any", self),
             lambda: round(self.now_s * 1e9),
             lambda: round((EPOCH_S + self.now_s) * 1000),
             Mock(),
+            lambda: self.is_cut_off,
         )
 
     def service(self, name: str) -> dict[str, Record] | None:
