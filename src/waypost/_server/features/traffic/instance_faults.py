@@ -6,7 +6,10 @@ Latencies are histogram *buckets*, in which a higher number is slower. Times are
 clock that never jumps.
 """
 
+from bisect import bisect_left
 from collections import Counter
+from functools import cached_property
+from itertools import accumulate
 from math import exp, floor, inf, lgamma
 from typing import Final, Literal, NamedTuple
 
@@ -215,7 +218,10 @@ class ServiceAttempts(msgspec.Struct, gc=False):
 
 
 class _Timeline:
-    """The attempts on a group of instances, by the time of their reports."""
+    """The attempts on a group of instances, by the time of their reports.
+
+    All members must be added before the first call of ``since``.
+    """
 
     def __init__(self) -> None:
         self._failed = Counter[int]()
@@ -227,20 +233,31 @@ class _Timeline:
             self._failed[tick] += period.failed
             self._attempts[tick] += period.failed + period.succeeded
 
+    @cached_property
+    def _suffix_sums(self) -> tuple[list[int], list[int], list[int]]:
+        """The sorted ticks, and the failures and attempts in the latest 0, 1, 2, ... of them."""
+        ticks = sorted(self._attempts)
+        failed = accumulate((self._failed[tick] for tick in reversed(ticks)), initial=0)
+        attempts = accumulate((self._attempts[tick] for tick in reversed(ticks)), initial=0)
+        return ticks, list(failed), list(attempts)
+
     def since(self, since_s: float, without: AttemptHistory | None = None) -> FailureCount:
         """Return the attempts from a time on, optionally without those of one member."""
-        ticks = [tick for tick in self._attempts if tick + 1 > since_s * _TICKS_PER_S]
-        failed = sum(self._failed[tick] for tick in ticks)
-        attempts = sum(self._attempts[tick] for tick in ticks)
+        first_tick = floor(since_s * _TICKS_PER_S)
+        ticks, failed_sums, attempt_sums = self._suffix_sums
+        count = len(ticks) - bisect_left(ticks, first_tick)
+        failed = failed_sums[count]
+        attempts = attempt_sums[count]
         if without is None:
             return FailureCount(failed, attempts)
 
-        member = _Timeline()
-        member.add(without)
-        own = member.since(since_s)
+        for period in without.periods:
+            if period.ended_s * _TICKS_PER_S >= first_tick:
+                failed -= period.failed
+                attempts -= period.failed + period.succeeded
         # The member may have got another report since it was added.
-        failed = max(0, failed - own.failed)
-        return FailureCount(failed, max(failed, attempts - own.attempts))
+        failed = max(0, failed)
+        return FailureCount(failed, max(failed, attempts))
 
 
 def _works(group: FailureCount) -> bool:
