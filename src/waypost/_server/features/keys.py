@@ -48,7 +48,7 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import cooperatively, pause
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively, pause
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Invalid, Rejected
 from waypost.model import Revision, validate_instance
@@ -103,10 +103,10 @@ class KeyOperations:
 
     async def namespaces(self) -> list[str]:
         """Return the namespaces with a key that the principal may read, in key order."""
-        namespaces = self._node.catalog.keys.namespaces()
+        namespaces: Iterable[str] = self._node.catalog.keys.namespaces()
         principal = PRINCIPAL.get()
         if principal is None or not principal.is_limited or principal.identity.grants.admin:
-            return namespaces
+            return await list_cooperatively(namespaces)
 
         # This avoids the principal's view, which would count the keys as being in use.
         identity = principal.identity

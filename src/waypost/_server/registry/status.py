@@ -1,19 +1,22 @@
 """Build the status report of a node."""
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import IMPLIED, Grants, grants_text
+from waypost._protocol.access.identities import ANY_NAMESPACE, IMPLIED, Grants, grants_text
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.wire import NodeStatus, SiteStatus
 from waypost._protocol.versions import Build
-from waypost._server.catalog.service_access import may_see, sees_one_namespace
+from waypost._server.catalog.service_access import may_see
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.site import Site
 from waypost._server.runtime.problems import Shows
+from waypost.model import ServiceName
 
 
 def status_of(
@@ -84,15 +87,35 @@ def _site_status(site: Site, grants: Grants) -> SiteStatus:
 def _totals(catalog: Catalog, grants: Grants) -> tuple[int, int]:
     """Return the numbers of services and instances that a client with these grants may know."""
     table = catalog.services
-    if grants.admin or not grants.namespace:
+    if grants.admin or not grants.namespace or may_see(grants, ""):
         return len(table), table.instance_count
 
-    if sees_one_namespace(grants):  # The usual case, for which a much faster test is enough.
-        prefix = f"{grants.namespace}/"
-        names = [name for name in table.by_name if name.startswith(prefix)]
-    else:
-        names = [name for name in table.by_name if may_see(grants, name)]
+    names = _visible_names(table.by_name, grants)
     return len(names), sum(len(table.by_name[name]) for name in names)
+
+
+def _visible_names(names: Collection[ServiceName], grants: Grants) -> set[ServiceName]:
+    """Apply ``may_see`` for grants with a namespace, without calling it for every service.
+
+    Clients poll the status, and it is built without a pause.
+    """
+    patterns = {
+        pattern.removeprefix("/") for pattern in grants.lookups + grants.register + grants.operate
+    }
+    if grants.viewer:
+        patterns.add(f"{grants.namespace}/*")
+
+    visible = {pattern for pattern in patterns if pattern in names}
+    for pattern in patterns:
+        if pattern.startswith(ANY_NAMESPACE):
+            part = pattern.removeprefix(ANY_NAMESPACE).removesuffix("*")
+            visible.update(name for name in names if part in name and may_see(grants, name))
+        elif pattern.endswith("*"):
+            prefix = pattern.removesuffix("*")
+            found = [name for name in names if name.startswith(prefix)]
+            # A pattern without a namespace only matches the names without one.
+            visible.update(found if "/" in prefix else (name for name in found if "/" not in name))
+    return visible
 
 
 def _anonymous_grants(catalog: Catalog, visible: VisibleIdentities) -> list[str]:

@@ -127,16 +127,17 @@ class KeyTable:
                 break
         return parts
 
-    def namespaces(self) -> list[str]:
-        """Return the namespaces that have keys, in key order. "" stands for no namespace."""
-        found: list[str] = []
+    def namespaces(self) -> Iterator[str]:
+        """Yield the namespaces that have keys, in key order. "" stands for no namespace.
+
+        The table may change during the iteration.
+        """
         start = ""
         while (key := self._first_key_from(start)) is not None:
             namespace = key.partition("/")[0]
-            found.append(namespace)
+            yield namespace
             # "0" is the character after "/", so this skips the rest of the namespace.
             start = f"{namespace}0"
-        return found
 
     def _first_key_from(self, start: str) -> str | None:
         number = self._first_chunk_for(start)
