@@ -182,7 +182,10 @@ _CONSOLE_OPERATIONS: Final = (
         Access.FILTERED,
         SearchResults,
         Parameter("text", "The text to find, in any case. An empty text matches everything."),
-        Parameter("namespace", "Only search this namespace, or with `/` the names without one."),
+        Parameter(
+            "namespace",
+            "Only search this namespace, or with `/` the names without one. `*` searches all.",
+        ),
         Parameter(
             "limit",
             "The number of matches of each kind to return: 50 by default, and at most 1,000.",

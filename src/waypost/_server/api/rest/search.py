@@ -4,6 +4,7 @@ from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.features.diagnostics.search import search
+from waypost.model import validate_namespace
 
 
 async def find(call: Call) -> Response:
@@ -12,8 +13,16 @@ async def find(call: Call) -> Response:
         call.registry.node,
         call.features.diagnostics.services,
         call.query.one("text"),
-        call.query.one("namespace").lower(),
+        _namespace(call),
         limit=call.query.number("limit", 50),
         offset=call.query.number("offset"),
     )
     return json_response(results)
+
+
+def _namespace(call: Call) -> str:
+    """Return the namespace of the query: "" for all, or "/" for the names without one."""
+    namespace = call.query.one("namespace")
+    if namespace in ("", "*"):
+        return ""
+    return namespace if namespace == "/" else validate_namespace(namespace)

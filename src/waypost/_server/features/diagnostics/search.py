@@ -168,9 +168,12 @@ def _find_keys(catalog: Catalog, namespace: str, text: str) -> Steps[_Matches[st
     prefix = f"{namespace.removesuffix('/')}/" if namespace else ""
     for chunk in catalog.keys.chunks_under(prefix):
         for key in [pair.key for pair in chunk if text in pair.key.lower()]:
-            name = short_key(key).lower()
-            if text in name and may(identity, ReadKey(key)):
-                matches.add(key, is_exact=name == text)
+            full = key.lower()
+            name = short_key(full)
+            # A text can begin with the whole namespace. A mere part of it would match every key.
+            names_namespace = "/" in text[1:] and full.startswith(text)
+            if (text in name or names_namespace) and may(identity, ReadKey(key)):
+                matches.add(key, is_exact=name == text or (names_namespace and full == text))
             yield
         yield
     return matches
