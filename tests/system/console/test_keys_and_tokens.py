@@ -202,7 +202,7 @@ def test_tokens_are_current_and_outlast_the_quorum(registry: Registry, page: Pag
     expect(main).to_contain_text("Read at")
 
     registry.run("rotate", "shop", "--old", "1h")
-    expect(identities).to_contain_text("an earlier token ends at")
+    expect(identities).to_contain_text("one token ends at")
     expect(main).not_to_contain_text("cannot confirm")
 
     others = [registry.nodes[name] for name in "bc"]
@@ -211,7 +211,7 @@ def test_tokens_are_current_and_outlast_the_quorum(registry: Registry, page: Pag
     try:
         expect(main).to_contain_text("cannot confirm this page")
         page.reload()
-        expect(identities).to_contain_text("an earlier token ends at")
+        expect(identities).to_contain_text("one token ends at")
         expect(main.locator("section").last).to_contain_text("shop")
     finally:
         for node in others:

@@ -34,7 +34,7 @@ function tokenNotes({ valid_tokens: tokens, ends_in_ms: lastMs }) {
   const endsEarly = ({ ends_in_ms: ms }) => ms > 0 && (lastMs < 0 || ms < lastMs - 1000);
   const note = (token) => {
     const end = timeText(Date.now() + token.ends_in_ms);
-    const holder = token.holder ? t(`held by ${token.holder}`, `由 ${token.holder} 持有`) : t("an earlier token", "旧令牌");
+    const holder = token.holder ? t(`held by ${token.holder}`, `由 ${token.holder} 持有`) : t("one token", "一个令牌");
     return h("small", holder, endsEarly(token) && t(` ends at ${end}`, `，${end} 到期`));
   };
   const notable = [
