@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     "--name",
     envvar="WAYPOST_SERVICE",
     default="proxy",
-    help="The caller's name in the dependency graph. [env: WAYPOST_SERVICE; default: proxy]",
+    help="The caller's name in the dependency graph. A token's identity takes its place. "
+    "[env: WAYPOST_SERVICE; default: proxy]",
 )
 @program_options("proxy")
 @namespace_option

@@ -62,9 +62,9 @@ def operate_split_and_rollout(page: Page) -> None:
     expect(rollout.locator(".verdict.rolled_back")).to_contain_text(
         re.compile("fails more often.*Compared")
     )
-    expect(rollout).to_contain_text("Decided by")
+    expect(rollout).to_contain_text("Judged by")
     expect(split.locator(".reasons")).to_contain_text("2.15 rejected")
-    expect(page.locator("tr", has_text="fails more often")).to_contain_text("Decided by")
+    expect(page.locator("tr", has_text="fails more often")).to_contain_text("Judged by")
 
 
 def read_charts(page: Page) -> None:

@@ -188,3 +188,7 @@ def test_mutual_tls_has_only_the_key_of_the_service(tmp_path: Path) -> None:
 
     with pytest.raises(Invalid, match=r"run.mtls: .*Move it to \[services.a\]"):
         read_configuration(tmp_path, "", {})
+
+
+def test_schema_has_the_keys_of_a_release() -> None:
+    VALIDATOR.validate({"build": "make", "build_timeout": "1h", "include": ["dist"]})

@@ -1,13 +1,9 @@
 """The top-level keys ``build``, ``build_timeout`` and ``include``."""
 
-import json
-import tomllib
 from pathlib import Path
 
-import jsonschema
 import pytest
 
-from docgen.reference.apply import schema_text
 from waypost._application.environments import in_environment
 from waypost._application.files import Configuration, read_configuration, read_program
 from waypost._application.release_keys import ReleaseKeys
@@ -31,7 +27,6 @@ def test_keys_change_nothing_else(tmp_path: Path) -> None:
     assert configuration._replace(release=plain.release) == plain
     assert in_environment(configuration, "staging").release == configuration.release
     assert read_program(tmp_path / "services.toml", "web").name == "web"
-    jsonschema.Draft7Validator(json.loads(schema_text())).validate(tomllib.loads(KEYS + PROGRAM))
 
 
 def test_file_that_ends_after_the_keys_cannot_prune_every_entry(tmp_path: Path) -> None:

@@ -49,6 +49,8 @@ _CHANCE_IF_OTHERS_WORK: Final = 1e-3
 """The same for an instance that also has successes."""
 _CHANCE_IF_OTHERS_FAIL: Final = 1e-5
 """The same if the others fail too. Every report on every instance is a new chance for bad luck."""
+_DILUTION_MAX: Final = 5
+"""The ratio of two failure rates from which a different mix of calls no longer explains them."""
 _TICKS_PER_S: Final = 4
 """The precision with which the times of reports are compared."""
 
@@ -166,9 +168,11 @@ class ServiceAttempts(msgspec.Struct, gc=False):
                 streak = history.failures_since_success()
                 samples.add((since_s, FailureCount(streak, streak)))
             stands_out = any(
-                _fails_more(own, everyone.since(at_s, without=history), is_selected=False)
+                _fails_more(own, others, is_selected=False)
                 or _fails_more(own, faultless.since(at_s), is_selected=True)
                 for at_s, own in samples
+                for others in [everyone.since(at_s, without=history)]
+                if not _may_be_diluted(own, others, len(histories) - 1)
             )
             faults[instance_id] = fault._replace(stands_out=stands_out)
 
@@ -262,6 +266,17 @@ class _Timeline:
 
 def _works(group: FailureCount) -> bool:
     return group.failed <= _USUAL_FAILURE_SHARE * group.attempts
+
+
+def _may_be_diluted(own: FailureCount, others: FailureCount, instances: int) -> bool:
+    """Return True if the others may only seem better because they get more of the good calls.
+
+    A gateway may send its calls to one instance, while a route fails on all. Each instance then has
+    about the same number of failures.
+    """
+    has_as_many = own.failed * instances <= 2 * others.failed
+    is_near = own.failed * others.attempts < _DILUTION_MAX * others.failed * own.attempts
+    return own.failed < own.attempts and has_as_many and is_near
 
 
 def _fails_more(own: FailureCount, group: FailureCount, *, is_selected: bool) -> bool:

@@ -187,6 +187,16 @@ def test_faulty_instance_is_named(
         assert named[first:] == [{"a"}] * (len(named) - first)
 
 
+def test_good_calls_to_one_instance_do_not_blame_the_other() -> None:
+    instance_calls, reporter = InstanceCalls(), Reporter("shop", "shop", True)
+    for now_s in range(0, 100, 5):
+        rows = [InstanceCounts("a", "", counts(35, 18)), InstanceCounts("b", "", counts(75, 17))]
+        instance_calls.add(reporter, "web", rows, now_s)
+        faults = at_once(instance_calls.faults("web"))
+        assert not any(fault.stands_out for fault in faults.values())
+    assert "a" in faults
+
+
 @pytest.mark.parametrize(("successes", "is_named"), [(60, True), (5, False)])
 def test_ejected_instance_is_named_unless_the_others_fail_often(
     successes: int, is_named: bool

@@ -52,7 +52,7 @@ export async function show(place) {
           "p.verdict",
           isEmpty
             ? t(`${service} has no instances to choose from. Check the name.`, `${service} 没有可供选择的实例。请检查名称。`)
-            : t("Waiting for a call from Waypost's Python client…", "正在等待来自 Waypost Python 客户端的调用……"),
+            : t("Waiting for a call through Waypost's client or proxy…", "正在等待经过 Waypost 客户端或代理的调用……"),
         ),
   ];
 }

@@ -87,7 +87,7 @@ function actions({ service, id, incarnation, weight, cause }, path, isLast) {
   const lastNote = () =>
     h(
       "strong.bad",
-      t(` This is the last usable instance of ${service}. Without it, calls will fail.`, `这是 ${service} 的最后一个可用实例。没有它，调用将会失败。`),
+      t(` This is the last usable instance of ${service}. If it gets no calls, they will fail.`, `这是 ${service} 的最后一个可用实例。如果它不再接收调用，调用将会失败。`),
     );
   const action = (label, effect, act, fields = () => []) =>
     button(label, () => confirm(label, `${service}/${id}`, [effect, isLast && lastNote()], act, ...fields()));

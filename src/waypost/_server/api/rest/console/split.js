@@ -195,7 +195,7 @@ function start(split, versions) {
 /** Returns the names of the tenants behind a rollout's latest decision. The node omits them for most users. */
 export const witnessTexts = ({ decided_by, witnesses }) =>
   [
-    [t("Decided by: ", "决策依据："), decided_by?.map((name) => (name === "(providers)" ? t(name, "（提供方）") : name))],
+    [t("Judged by the reports of: ", "决策依据："), decided_by?.map((name) => (name === "(providers)" ? t(name, "（提供方）") : name))],
     [t("Named witnesses: ", "指定的见证方："), witnesses],
   ]
     .filter(([, names]) => names?.length)
