@@ -34,7 +34,7 @@ SET_THEME = """(theme) => {
 }"""
 DOCS_VIEWS = ("service?service=orders", "overview", "dependencies", "cluster")
 """The service comes first, because its picture has to show the rollout before it completes."""
-DOCS_SIZE = {"width": 1400, "height": 765}
+DOCS_SIZE = {"width": 1400, "height": 812}
 
 
 async def declare(cluster: ClusterProcesses) -> None:
