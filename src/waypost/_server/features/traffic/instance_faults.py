@@ -145,6 +145,7 @@ class ServiceAttempts(msgspec.Struct, gc=False):
                 faultless.add(history)
             yield
 
+        others = everyone.size - 1
         for instance_id, fault in list(faults.items()):
             yield
             history = histories.get(instance_id)
@@ -168,11 +169,9 @@ class ServiceAttempts(msgspec.Struct, gc=False):
                 streak = history.failures_since_success()
                 samples.add((since_s, FailureCount(streak, streak)))
             stands_out = any(
-                _fails_more(own, others, is_selected=False)
-                or _fails_more(own, faultless.since(at_s), is_selected=True)
+                _fails_more(own, everyone.since(at_s, history), others, is_selected=False)
+                or _fails_more(own, faultless.since(at_s), faultless.size, is_selected=True)
                 for at_s, own in samples
-                for others in [everyone.since(at_s, without=history)]
-                if not _may_be_diluted(own, others, len(histories) - 1)
             )
             faults[instance_id] = fault._replace(stands_out=stands_out)
 
@@ -228,10 +227,12 @@ class _Timeline:
     """
 
     def __init__(self) -> None:
+        self.size = 0
         self._failed = Counter[int]()
         self._attempts = Counter[int]()
 
     def add(self, history: AttemptHistory) -> None:
+        self.size += 1
         for period in history.periods:
             tick = floor(period.ended_s * _TICKS_PER_S)
             self._failed[tick] += period.failed
@@ -279,12 +280,15 @@ def _may_be_diluted(own: FailureCount, others: FailureCount, instances: int) -> 
     return own.failed < own.attempts and has_as_many and is_near
 
 
-def _fails_more(own: FailureCount, group: FailureCount, *, is_selected: bool) -> bool:
+def _fails_more(own: FailureCount, group: FailureCount, size: int, *, is_selected: bool) -> bool:
     """Return True if an instance fails at over twice the rate of a group, and not by chance.
 
-    A group that ``is_selected`` for its few failures may have been lucky, so it proves less.
+    The group has ``size`` instances. One that ``is_selected`` for its few failures may have been
+    lucky, so it proves less.
     """
     if own.failed * group.attempts <= 2 * group.failed * own.attempts:
+        return False
+    if _may_be_diluted(own, group, size):
         return False
 
     limit = _CHANCE_IF_OTHERS_FAIL

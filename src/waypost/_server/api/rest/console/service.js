@@ -50,7 +50,7 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
     pageOfChanges({ service, before }),
     !at && spillOverCard(service),
   ]);
-  if (!at && isUnknown(now.details, split)) return [h("h1", service), unknownNote(service), card(t("History", "历史"), changes)];
+  if (!at && !spillOver && isUnknown(now.details, split)) return [h("h1", service), unknownNote(service), card(t("History", "历史"), changes)];
   const versions = versionsOf(now, traffic, split);
   const versionTone = (name) => versions.find((each) => each.name === name)?.tone ?? "soft";
   const [rollout, consumers] = [await rolloutCard(split, traffic.routes ?? []), consumerCard(traffic)];
