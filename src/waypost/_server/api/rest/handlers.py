@@ -54,6 +54,7 @@ from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.namespaces import full_name, is_listed
 from waypost._server.registry.operations.incarnations import validate_incarnation
+from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.runtime.chunking import cooperatively, in_slices, is_large, json_array, pause
@@ -291,12 +292,17 @@ def _unknown_service(call: Call) -> UnknownService:
 _PartsAndEtag = tuple[list[bytes], str]
 
 
+def _encode_instance(row: Row) -> bytes:
+    return _encode(instance_view(unpack(row)))
+
+
 async def _encoded_instances(call: Call, rows: list[Row]) -> _PartsAndEtag:
     """Encode the catalog's rows as a JSON array of instances. A large array is cached."""
 
     async def build() -> tuple[_PartsAndEtag, int]:
         """Return the value for the cache, and its size in bytes."""
-        instances = (_encode(instance_view(unpack(row))) for row in rows)
+        cache = encodings()
+        instances = (cache.call(_encode_instance, row) for row in rows)
         parts = compacted(await json_array(instances))
         size = sum(map(len, parts))
         return (parts, etag(parts)), size
