@@ -58,17 +58,18 @@ def audit(since: float, seen: bool, compare: bool, server: str) -> int | None:
 
 
 async def _audit(ago_ms: int, kind: int, server: str) -> int:
+    is_table = output.is_for_people()
     rows: list[tuple[str, ...]] = []
     async for chunk in read_audit(server, ago_ms, kind):
         for stored in chunk.splitlines():
             text = stored.decode()
             entry = json.loads(text)
-            if output.is_for_people():
+            if is_table:
                 rows += _rows_of(entry, kind)
             else:
                 click.echo(visible_json(text))
 
-    if output.is_for_people():
+    if is_table:
         last = "COUNT" if kind == wire.ACCESS_LOG else "OUTCOME"
         output.print_table(("TIME", "ACTOR", "ADDRESS", "PROTOCOL", "EVENT", "DETAILS", last), rows)
     return exits.OK

@@ -7,7 +7,7 @@ loaded when needed for terminal output.
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import zip_longest
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -24,7 +24,6 @@ from waypost._protocol.problems import NodeProblem
 from waypost.model import AS_OF_KEY, SITE_KEY, Health, InstanceKey, Record, Role
 
 if TYPE_CHECKING:
-    from rich.console import Console
     from rich.text import Text
 
     from waypost._protocol.native.diagnostics import FailingRoute
@@ -61,14 +60,8 @@ _COLUMNS: Final = (
 """The columns of a table of instances, in the order of ``_instance_row``."""
 _ALWAYS_SHOWN: Final = 3
 """The number of leading columns that are shown even if they are empty."""
-_WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
-"""The columns that are never wrapped, because users copy their values into other commands."""
-_FOLDED_CHARS_MIN: Final = 10
-"""The minimum width of a wrapped column. Narrower columns are hard to read."""
-_WORD_CHARS_MAX: Final = 48
-"""The length up to which a word is never broken. It fits "id=" and a UUID, but not a long URL."""
-_GAP_CHARS: Final = 3
-"""The space that ``rich`` leaves between two columns."""
+_LINES_PER_WRITE: Final = 500
+"""Enough to make the cost of a write negligible."""
 
 
 def is_for_people() -> bool:
@@ -84,8 +77,7 @@ def echo(*lines: str) -> None:
 
 def print_json(value: object) -> None:
     """Print a value as one line of JSON and flush stdout."""
-    sys.stdout.write(visible_json(msgspec.json.encode(value).decode()) + "\n")
-    sys.stdout.flush()
+    _write(visible_json(msgspec.json.encode(value).decode()))
 
 
 def print_result(as_json: object, *lines: str) -> None:
@@ -148,86 +140,23 @@ def print_table(
     Values are never truncated. If the terminal is too narrow for a table, each row is printed as a
     block of heading and value pairs.
     """
-    from rich import box
-    from rich.console import Console
-    from rich.table import Table
+    from waypost._cli.tables import note_lines, table_lines
 
-    console = Console()
-    headings = [visible(heading) for heading in headings]
-    cells = [_as_texts(row) for row in rows]
-    widths = _widths(headings, cells, console.width)
-
-    # A block has two columns itself, so only a table with more columns is replaced by blocks.
-    is_too_wide = widths is None
-    if is_too_wide and len(headings) > 2:
-        _print_paragraphs(console, headings, cells)
-    else:
-        table = Table(box=box.SIMPLE_HEAD, header_style="bold", pad_edge=False, show_edge=False)
-        # If the table is too wide, each column gets the width None, which lets rich choose it.
-        for heading, width in zip_longest(headings, widths or ()):
-            table.add_column(heading, width=width, no_wrap=heading in _WHOLE, overflow="fold")
-        for row in cells:
-            table.add_row(*row)
-        console.print(table)
-
-    for note in notes:
-        console.print(visible(note), style="dim", markup=False, highlight=False)
-
-
-def _as_texts(row: "Sequence[str | Text]") -> "list[Text]":
-    return [styled(cell, "") if isinstance(cell, str) else cell for cell in row]
-
-
-def _widths(
-    headings: Sequence[str], rows: "Sequence[Sequence[Text]]", available: int
-) -> list[int] | None:
-    """Return column widths that break no word, or None if the terminal is too narrow for that."""
-    from rich.cells import cell_len
-
-    # Start each column at its minimum width. It may then grow up to its full width, at which no
-    # cell wraps.
-    full_widths = list[int]()
-    widths = list[int]()
-    for column, heading in enumerate(headings):
-        texts = [heading, *(row[column].plain for row in rows)]
-        full_width = max(map(cell_len, texts))
-        longest_word = max(map(cell_len, " ".join(texts).split()), default=0)
-        wrapped_width = max(_FOLDED_CHARS_MIN, min(longest_word, _WORD_CHARS_MAX))
-        full_widths.append(full_width)
-        widths.append(full_width if heading in _WHOLE else min(full_width, wrapped_width))
-
-    spare = available - sum(widths) - _GAP_CHARS * (len(widths) - 1)
-    if spare < 0:
-        return None
-
-    # Give each spare character to the narrowest column that still wraps.
-    for _ in range(spare):
-        wrapped = [column for column, width in enumerate(widths) if width < full_widths[column]]
-        if wrapped:
-            narrowest = min(wrapped, key=lambda column: widths[column])
-            widths[narrowest] += 1
-    return widths
-
-
-def _print_paragraphs(
-    console: "Console", headings: Sequence[str], rows: "Sequence[Sequence[Text]]"
-) -> None:
-    """Print each row as a block, with one line per non-empty cell."""
-    width = max(map(len, headings))
-    for row in rows:
-        for heading, cell in zip(headings, row, strict=True):
-            if cell:
-                console.print(f"[bold]{heading:{width}}[/]  ", cell, sep="", soft_wrap=True)
-        console.print()
+    lines = chain(table_lines(headings, rows), *map(note_lines, notes))
+    while batch := list(islice(lines, _LINES_PER_WRITE)):
+        _write("\n".join(batch))
 
 
 def print_line(*cells: "str | Text") -> None:
     """Print the non-empty cells on one line."""
-    from rich.console import Console
+    from waypost._cli.tables import painted
 
-    console = Console(highlight=False, soft_wrap=True)
-    shown = (visible(cell) if isinstance(cell, str) else cell for cell in cells if cell)
-    console.print(*shown, sep="  ", markup=False)
+    _write("  ".join(painted(cell) for cell in cells if cell))
+
+
+def _write(text: str) -> None:
+    sys.stdout.write(text + "\n")
+    sys.stdout.flush()
 
 
 def problem_color(problem: NodeProblem) -> str:
