@@ -11,9 +11,9 @@ import io
 import os
 import pkgutil
 import sys
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -26,6 +26,9 @@ from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
 from waypost._user_files import UnusableFile
 from waypost.errors import WaypostError, did_you_mean, redacted
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 GROUPS: Final = {
     "Get started": {
@@ -161,6 +164,17 @@ class LazyCommands(click.Group):
                     [(name.ljust(width), _summary(command)) for name, command in group.items()]
                 )
 
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+        """Complete an option or the name of a subcommand, without importing any."""
+        from click.shell_completion import CompletionItem
+
+        names = [
+            CompletionItem(name, help=_summary(command))
+            for name, command in declared_commands().items()
+            if name.startswith(incomplete)
+        ]
+        return names + click.Command.shell_complete(self, ctx, incomplete)
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -171,13 +185,17 @@ class LazyCommands(click.Group):
             raise click.UsageError(f"Unknown command {name!r}.{did_you_mean(name, names)}", ctx)
         return super().resolve_command(ctx, args)
 
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:  # noqa: ARG002
-        """Import and return a subcommand, or return None if the name is unknown."""
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Return a subcommand, or None if the name is unknown."""
         if (declared := declared_commands().get(cmd_name)) is None:
             return None
 
         if declared.needs_server and server_problem():
             command = _unavailable_command(cmd_name)
+        elif ctx.resilient_parsing:  # The shell asks for completions.
+            from waypost._cli.outlines import command_to_complete
+
+            command = command_to_complete(cmd_name, partial(pkgutil.resolve_name, declared.target))
         else:
             from waypost._cli.option_rules import enforce_rules
 

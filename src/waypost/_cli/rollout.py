@@ -18,6 +18,7 @@ from msgspec.structs import replace
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.default_group import DefaultGroup
 from waypost._cli.options import duration, is_json_chosen, with_options
 from waypost._cli.output import styled
 from waypost._client.rollouts import follow
@@ -49,23 +50,7 @@ _BAR_CELLS: Final = 30
 _COLORS: Final = {"running": "cyan", "paused": "yellow", "completed": "green"}
 
 
-class _StartsByDefault(click.Group):
-    """A group that runs ``start`` unless the first argument names another subcommand."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if not args or args[0] in self.commands or args[0] in ctx.help_option_names:
-            return super().parse_args(ctx, args)
-
-        is_action_second = len(args) > 1 and args[1] in self.commands
-        if is_action_second and not args[0].startswith("-"):
-            raise click.UsageError(
-                f"The action comes before the service. Run 'waypost rollout {args[1]} {args[0]}'.",
-                ctx,
-            )
-        return super().parse_args(ctx, ["start", *args])
-
-
-@click.group(cls=_StartsByDefault)
+@click.group(cls=DefaultGroup, default="start")
 def rollout() -> None:
     """Give a canary a growing share of the calls, and reject it if it is worse.
 
