@@ -10,15 +10,17 @@ import queue
 import re
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import click
+import msgspec
 
-from waypost._cli import exits, output
+from waypost._cli import exits
 from waypost._cli.machine_options import (
     as_machine_option,
     chosen_programs,
@@ -32,12 +34,13 @@ from waypost._deploy.operate.channel import (
     Channel,
     Inventory,
     LogLine,
+    LogLines,
     LogQuery,
     open_channel,
     serve_standard_streams,
 )
 from waypost._deploy.operate.inventory import not_found
-from waypost._os.terminal import visible, warn
+from waypost._os.terminal import visible, visible_json, warn
 from waypost.errors import WaypostError
 
 _DEFAULT_LINES: Final = 100
@@ -80,7 +83,7 @@ class _Journal:
         except WaypostError as error:
             self._fail(error)
 
-    def lines(self) -> Iterator[_Line]:
+    def lines(self, before_waiting: Callable[[], None] = lambda: None) -> Iterator[_Line]:
         """Yield lines until the machine sends a message of another type.
 
         The machine sends the earlier lines, then a ``CaughtUp`` message, and then the new lines if
@@ -88,8 +91,10 @@ class _Journal:
         and ends at ``CaughtUp``. A second call continues with the new lines.
         """
         try:
-            while self._channel and isinstance(message := self._channel.receive(), LogLine):
-                yield _Line(self.name, message)
+            while self._channel and isinstance(message := self._channel.receive(), LogLines):
+                name = self.name
+                yield from (_Line(name, logged) for logged in message.lines)
+                before_waiting()
         except WaypostError as error:
             self._fail(error)
 
@@ -205,14 +210,17 @@ def logs(
 
 
 def _print_earlier(journals: Sequence[_Journal], query: LogQuery) -> None:
-    lines: Iterable[_Line] = heapq.merge(*(machine.lines() for machine in journals), key=_time_of)
+    printer = _Printer()
+    streams = [machine.lines(before_waiting=printer.flush) for machine in journals]
+    lines: Iterable[_Line] = heapq.merge(*streams, key=_time_of)
     if query.lines is not None:
         lines = deque(lines, maxlen=query.lines)  # Keep only the last lines of all machines.
 
     is_empty = True
     for line in lines:
-        _print(line)
+        printer.add(line)
         is_empty = False
+    printer.flush()
 
     if is_empty and not query.follows:
         warn("The log has no such lines.")
@@ -229,37 +237,64 @@ def _print_new(journals: Sequence[_Journal]) -> None:
     for machine in journals:
         in_background(collect, machine)
 
+    printer = _Printer()
     while any(machine.is_connected for machine in journals) or not arrivals.empty():
         time.sleep(_MERGE_S)
         batch = [arrivals.get() for _ in range(arrivals.qsize())]
         for line in sorted(batch, key=_time_of):
-            _print(line)
+            printer.add(line)
+        printer.flush()
 
 
 def _time_of(line: _Line) -> int:
     return line.logged.time_us
 
 
-def _print(line: _Line) -> None:
+class _Printer:
+    """Collects lines, and prints them with one write."""
+
+    def __init__(self) -> None:
+        self._format = _as_json if is_json_chosen() else _as_text
+        self._waiting = list[str]()
+
+    def add(self, line: _Line) -> None:
+        self._waiting.append(self._format(line))
+
+    def flush(self) -> None:
+        if self._waiting:
+            click.echo("\n".join(self._waiting))
+            self._waiting.clear()
+
+
+def _as_json(line: _Line) -> str:
     logged = line.logged
-    moment = datetime.fromtimestamp(logged.time_us / 1e6, UTC).astimezone()
+    fields = {
+        "time": _local_time(logged.time_us / 1e6).isoformat(timespec="microseconds"),
+        "machine": line.machine,
+        "program": logged.program,
+        "version": logged.version,
+        "replica": logged.replica,
+        "from_systemd": logged.is_from_systemd,
+        "message": logged.text,
+    }
+    return visible_json(msgspec.json.encode(fields).decode())
 
-    if is_json_chosen():
-        output.print_json(
-            {
-                "time": moment.isoformat(timespec="microseconds"),
-                "machine": line.machine,
-                "program": logged.program,
-                "version": logged.version,
-                "replica": logged.replica,
-                "from_systemd": logged.is_from_systemd,
-                "message": logged.text,
-            }
-        )
-        return
 
-    origin = f"{moment:%Y-%m-%d %H:%M:%S} {line.machine} {logged.program} {logged.version}"
-    if logged.is_from_systemd:
+def _as_text(line: _Line) -> str:
+    logged = line.logged
+    time_s = logged.time_us // 10**6
+    origin = _origin(time_s, line.machine, logged.program, logged.version, logged.is_from_systemd)
+    return f"{origin} | {visible(logged.text.expandtabs())}"
+
+
+@lru_cache(maxsize=256)  # Lines come in the order of time, so this holds one second's programs.
+def _origin(time_s: int, machine: str, program: str, version: str, is_from_systemd: bool) -> str:
+    origin = f"{_local_time(time_s):%Y-%m-%d %H:%M:%S} {machine} {program} {version}"
+    if is_from_systemd:
         # The mark goes before the "|", so that a program cannot imitate it in its own output.
         origin += " systemd"
-    click.echo(f"{click.style(visible(origin), dim=True)} | {visible(logged.text.expandtabs())}")
+    return click.style(visible(origin), dim=True)
+
+
+def _local_time(time_s: float) -> datetime:
+    return datetime.fromtimestamp(time_s, UTC).astimezone()

@@ -1,16 +1,19 @@
 """Tests for the program that ``exec`` and ``logs`` select, its unit and the owners of its lines."""
 
 import io
+import re
 import shutil
 
 import click
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import job, service, timer, worker
 from waypost._cli.machine_options import chosen_programs
 from waypost._deploy.connection import Connection, Lost
-from waypost._deploy.operate.channel import Channel, Heartbeat, LogLine, LogQuery, Output
+from waypost._deploy.operate.channel import Channel, Heartbeat, LogLine, LogLines, LogQuery, Output
 from waypost._deploy.operate.inventory import (
     DeployedProgram,
     Selection,
@@ -19,6 +22,7 @@ from waypost._deploy.operate.inventory import (
 )
 from waypost._deploy.operate.journal import LineFilter, entries_in
 from waypost._deploy.operate.one_off_unit import start_command
+from waypost._deploy.operate.prefilter import prefilter
 from waypost.errors import Invalid, Rejected
 
 PRODUCTION = DeployedProgram("shop", "", "api")
@@ -184,15 +188,69 @@ def test_huge_entry_hides_no_other() -> None:
     texts = b"before", b"x" * 3 * 2**20, b"after"
     output = b"".join(b'{"MESSAGE": "%b"}\n' % text for text in texts)
 
-    entries = entries_in(io.BytesIO(output + b'{"MESS'))
+    entries = [entry for batch in entries_in(io.BytesIO(output + b'{"MESS')) for entry in batch]
 
     assert [entry["MESSAGE"][:10] for entry in entries] == ["before", "after"]
+
+
+def test_entries_that_span_reads_arrive_whole() -> None:
+    texts = ["é" * length for length in (1, 40_000, 3, 300_000, *range(500))]
+    output = "".join(f'{{"MESSAGE": "{text}"}}\n' for text in texts).encode()
+
+    batches = list(entries_in(io.BytesIO(output)))
+
+    assert [entry["MESSAGE"] for batch in batches for entry in batch] == texts
+    assert len(batches) < 20
+
+
+def passes_prefilter(pattern: str, message: bytes) -> bool:
+    expression = prefilter(pattern)
+    return expression is None or re.search(expression.encode(), message) is not None
+
+
+@pytest.mark.parametrize(
+    ("pattern", "found", "ruled_out"),
+    [
+        ("Traceback", "a Traceback", "traceback"),
+        ("Error|Exception", "an Exception", "Exit"),
+        ("^(GET|POST) /", "POST /", "PUT /"),
+        (r"status=5\d\d", "status=503", "status=200"),
+        (r"a\.b", "a.b", "a-b"),
+        ("(?:timeout)+", "timeout", "time"),
+        ("(?i)kiss", "\u212a\u0130\u017fS", "kick"),
+        ("(?i)échec", "ÉCHEC", "succès"),
+        ("(?i)错误", "有错误", "正确"),
+        ("(?x) a b  # comment", "ab", "a b"),
+    ],
+)
+def test_prefilter_rules_out_lines(pattern: str, found: str, ruled_out: str) -> None:
+    assert re.search(pattern, found)
+    assert passes_prefilter(pattern, found.encode())
+    assert not passes_prefilter(pattern, ruled_out.encode())
+
+
+ATOMS = "a", "K", "s", "é", "É", "错", "\ufffd", ".", r"\.", r"\w", "[^a]", r"\b", "$", ""
+FORMS = "{}{}", "{}|{}", "({})?{}", "({})+{}", "(?:{})*?{}", "(?i:{}){}", "(?-i:{}){}", "(?!{}){}"
+patterns = st.recursive(
+    st.sampled_from(ATOMS),
+    lambda inner: st.builds(str.format, st.sampled_from(FORMS), inner, inner),
+    max_leaves=6,
+)
+PIECES = [*(each.encode() for each in "aAkK\u212asS\u017féÉ错. "), b"\xff", b"\xc3"]
+MESSAGES = [b"", *PIECES, *(first + second for first in PIECES for second in PIECES)]
+
+
+@given(st.sampled_from(["", "(?i)", "(?ai)"]), patterns)
+def test_prefilter_keeps_every_match(flags: str, pattern: str) -> None:
+    for message in MESSAGES:
+        if re.search(flags + pattern, message.decode(errors="replace")):
+            assert passes_prefilter(flags + pattern, message)
 
 
 def test_impossible_time_is_an_error_of_its_machine() -> None:
     wire = io.BytesIO()
     Channel(Connection(wire, wire)).send(
-        LogLine(2**62, "api", "r1", "1", is_from_systemd=False, text="")
+        LogLines([LogLine(2**62, "api", "r1", "1", is_from_systemd=False, text="")])
     )
     wire.seek(0)
 

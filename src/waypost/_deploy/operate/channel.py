@@ -5,7 +5,7 @@ A deploy makes calls, whereas these commands stream in both directions. Each fra
 
 - ``waypost exec`` sends ``Enter``, waits for ``Ready``, and sends ``Start``. ``Input`` and
   ``Output`` flow until the machine sends ``Exit``.
-- ``waypost logs`` sends a ``LogQuery``, and receives ``LogLine`` messages and ``CaughtUp``.
+- ``waypost logs`` sends a ``LogQuery``, and receives ``LogLines`` messages and ``CaughtUp``.
 
 The *client* is the ``waypost`` process that the user runs. The machine ends its work when the
 client's heartbeats stop.
@@ -108,13 +108,19 @@ class LogQuery(Message, frozen=True):
     follows: bool = False
 
 
-class LogLine(Message, frozen=True):
+class LogLine(msgspec.Struct, frozen=True, array_like=True):
     time_us: Annotated[int, msgspec.Meta(ge=0, le=_TIME_US_MAX)]
     program: str
     version: str
     replica: str
     is_from_systemd: bool
     text: str
+
+
+class LogLines(Message, frozen=True):
+    """The lines from one read of the journal, with the oldest first."""
+
+    lines: list[LogLine]
 
 
 class CaughtUp(Message, frozen=True):
@@ -134,7 +140,7 @@ _DECODER: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(
     | Output
     | Exit
     | LogQuery
-    | LogLine
+    | LogLines
     | CaughtUp
 )
 _M = TypeVar("_M", bound=Message)

@@ -6,8 +6,6 @@ A program can set any field of its entries, except those that begin with an unde
 lines. See systemd.journal-fields(7).
 """
 
-import itertools
-import json
 import os
 import queue
 import re
@@ -19,6 +17,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final
 
+import msgspec
+
 from waypost._deploy import connection, systemd_host
 from waypost._deploy.connection import in_background
 from waypost._deploy.operate.channel import (
@@ -27,9 +27,11 @@ from waypost._deploy.operate.channel import (
     Channel,
     Failure,
     LogLine,
+    LogLines,
     LogQuery,
 )
 from waypost._deploy.operate.inventory import DeployedProgram, programs_on
+from waypost._deploy.operate.prefilter import prefilter
 from waypost.errors import Rejected
 
 _UNIT: Final = re.compile(r"(?P<account>[^@]+)@(?P<version>.+)-(?P<replica>\w+)\.service")
@@ -42,6 +44,7 @@ _ENTRY_BYTES_MAX: Final = 2**20
 """Holds any line of a program's output, which journald cuts at 48 KiB, even as JSON numbers."""
 
 _Entry = Mapping[str, Any]
+_Batches = Iterator[list[_Entry]]
 
 
 class LineFilter:
@@ -57,6 +60,10 @@ class LineFilter:
         """Return the selected programs, by account."""
         selected = filter(self._selection.includes, programs_on(self._root))
         return {program.account: program for program in selected}
+
+    def batches_in(self, batches: _Batches) -> Iterator[list[LogLine]]:
+        """Return the lines of each batch that has some."""
+        return filter(None, (list(self.lines_in(entries)) for entries in batches))
 
     def lines_in(self, entries: Iterable[_Entry]) -> Iterator[LogLine]:
         for entry in entries:
@@ -121,39 +128,61 @@ def _send_lines(channel: Channel, query: LogQuery, readers: ExitStack) -> None:
     line_filter = LineFilter(Path("/"), query)
     now_us = time.time_ns() // 1000
     systemd_host.run("journalctl", "--sync", check=False)
+    search = _search_options(query.pattern)
 
-    for line in _earlier_lines(line_filter, query, now_us, readers):
-        channel.send(line)
+    for lines in _earlier_lines(line_filter, query, search, now_us, readers):
+        channel.send(LogLines(lines))
     channel.send(CaughtUp())
 
     if query.follows:
         # Follow all units, and filter them here. journalctl expands a --unit pattern only once, so
         # it would miss the units of the next version.
-        options = "--follow", "--no-tail", f"--since={_timestamp(now_us + 1)}"
-        entries = readers.enter_context(_journal(*options))
-        for line in line_filter.lines_in(entries):
-            channel.send(line)
+        options = "--follow", "--no-tail", f"--since={_timestamp(now_us + 1)}", *search
+        for lines in line_filter.batches_in(readers.enter_context(_journal(*options))):
+            channel.send(LogLines(lines))
+
+
+def _search_options(pattern: str) -> list[str]:
+    """Return the options with which journalctl skips most entries that ``LineFilter`` would."""
+    expression = prefilter(pattern, _DROPPED.pattern)
+    if expression is None:
+        return []
+
+    # The journal holds UTF-8, whatever the locale of this process is.
+    options = [f"--grep={os.fsdecode(expression.encode())}", "--case-sensitive=true"]
+    try:
+        with _journal("--lines=0", *options) as batches:
+            list(batches)
+    except (Rejected, OSError):
+        return []  # systemd lacks its library for regular expressions, or this one is too long.
+    return options
 
 
 def _earlier_lines(
-    line_filter: LineFilter, query: LogQuery, now_us: int, readers: ExitStack
-) -> Iterable[LogLine]:
-    """Return the lines up to now, with the oldest first."""
+    line_filter: LineFilter, query: LogQuery, search: list[str], now_us: int, readers: ExitStack
+) -> Iterable[list[LogLine]]:
+    """Return the lines up to now in batches, with the oldest first."""
     options = [f"--unit={account}@*.service" for account in line_filter.programs()]
     since_us = (query.since_ms or 0) * 1000
     until_us = now_us if query.until_ms is None else query.until_ms * 1000
-    if not options or since_us > until_us:
+    if not options or since_us > until_us or query.lines == 0:
         return []
 
-    options.append(f"--until={_timestamp(until_us)}")
+    options += f"--until={_timestamp(until_us)}", *search
     if since_us:
         options.append(f"--since={_timestamp(since_us)}")
     if query.lines is None:
-        return line_filter.lines_in(readers.enter_context(_journal(*options)))
+        return line_filter.batches_in(readers.enter_context(_journal(*options)))
 
-    with _journal(*options, "--reverse") as entries:
-        newest_first = list(itertools.islice(line_filter.lines_in(entries), query.lines))
-    return reversed(newest_first)
+    missing = query.lines
+    newest_first = list[list[LogLine]]()
+    with _journal(*options, "--reverse") as batches:
+        for lines in line_filter.batches_in(batches):
+            newest_first.append(lines[:missing])
+            missing -= len(lines)
+            if missing <= 0:
+                break
+    return [lines[::-1] for lines in reversed(newest_first)]
 
 
 def _timestamp(time_us: int) -> str:
@@ -161,11 +190,12 @@ def _timestamp(time_us: int) -> str:
 
 
 @contextmanager
-def _journal(*options: str) -> Generator[Iterator[_Entry]]:
-    """Run journalctl during a block, and yield its entries."""
+def _journal(*options: str) -> Generator[_Batches]:
+    """Run journalctl during a block, and yield the batches of its entries."""
     command = "journalctl", "--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}"
     process = subprocess.Popen(
         (*command, *options),
+        bufsize=0,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -178,26 +208,33 @@ def _journal(*options: str) -> Generator[Iterator[_Entry]]:
         process.wait()
 
 
-def entries_in(output: IO[bytes]) -> Iterator[_Entry]:
-    """Yield the entries in journalctl's output, except for huge ones and one that a kill has cut.
+def entries_in(output: IO[bytes]) -> _Batches:
+    """Yield the entries from each read of journalctl's unbuffered output.
 
-    Through journald's socket, a program can log hundreds of megabytes at once. That must neither
-    fill root's memory nor end the log of the other programs.
+    Huge entries are left out, and so is one that a kill has cut. Through journald's socket, a
+    program can log hundreds of megabytes at once. That must neither fill root's memory nor end the
+    log of the other programs.
     """
-    # A huge entry is read in several parts, none of which both starts and ends a line.
-    is_at_start = True
-    while part := output.readline(_ENTRY_BYTES_MAX):
-        is_at_end = part.endswith(b"\n")
-        if is_at_start and is_at_end:
-            yield json.loads(part.decode(errors="replace"))
-        is_at_start = is_at_end
+    unfinished = b""
+    while chunk := output.read(CHUNK_BYTES):
+        lines = chunk.split(b"\n")
+        # Of a huge entry, keep only enough to recognize it as huge.
+        lines[0] = unfinished + lines[0] if len(unfinished) < _ENTRY_BYTES_MAX else unfinished
+        unfinished = lines.pop()
+        yield [
+            msgspec.json.decode(line.decode(errors="replace"))
+            for line in lines
+            if len(line) < _ENTRY_BYTES_MAX
+        ]
 
 
-def _entries_of(process: "subprocess.Popen[bytes]") -> Iterator[_Entry]:
+def _entries_of(process: "subprocess.Popen[bytes]") -> _Batches:
     assert process.stdout is not None
     assert process.stderr is not None
     yield from entries_in(process.stdout)
 
     reason = " ".join(process.stderr.read().decode(errors="replace").split())
-    if process.wait() and _NO_MATCH not in reason:
+    code = process.wait()
+    has_found_nothing = _NO_MATCH in reason or (code == 1 and not reason)  # The latter is --grep's.
+    if code and not has_found_nothing:
         raise Rejected(f"journalctl has failed ({reason}). Fix that, and try again.")
