@@ -10,9 +10,11 @@ import contextlib
 import http.client
 import json
 import logging
-import subprocess
+import os
+import ssl
 import time
 from collections.abc import Iterator
+from unittest import mock
 
 import uvloop
 
@@ -31,7 +33,8 @@ REQUESTS = 1_000
 CLIENTS = 500
 WATCHES = 10
 """The number of watches per client."""
-CHECKS = 2_000
+CHECKS = {"http": 2_000, "https": 500}
+"""The number of checks by scheme. Every HTTPS probe makes a full handshake."""
 CHECK_INTERVAL_S = 4
 IDLE_S = 3
 _BATCH = 500
@@ -117,23 +120,29 @@ async def _watches(figures: Figures, server: Server) -> None:
                 await asyncio.gather(*(watch.ready() for watch in watches))
 
 
-def _checks(figures: Figures) -> None:
-    command = [PYTHON, "-m", "benchmarks.checks", "target"]
-    with (
-        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as target,
-        contextlib.ExitStack() as stack,
-    ):
-        stack.callback(target.kill)
-        server = stack.enter_context(servers.waypost(PYTHON, 1))
+async def _checks(figures: Figures, scheme: str, count: int) -> None:
+    """Serve the target of ``count`` checks. The node verifies the certificate of an HTTPS one."""
+    with servers.Processes() as processes:
+        certificate, key = processes.certificate()
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        tls.load_cert_chain(certificate, key)
+        target = await asyncio.get_running_loop().create_server(
+            checks.Target, "127.0.0.1", 0, backlog=count, ssl=tls if scheme == "https" else None
+        )
+        url = f"{scheme}://127.0.0.1:{target.sockets[0].getsockname()[1]}/0"
+        with contextlib.closing(target), mock.patch.dict(os.environ, SSL_CERT_FILE=certificate):
+            await asyncio.to_thread(_probes, figures, scheme.upper(), url, count)
+
+
+def _probes(figures: Figures, title: str, url: str, count: int) -> None:
+    with servers.waypost(PYTHON, 1) as server:
         (pid,) = server.pids
-        assert target.stdout is not None
-        url = f"http://127.0.0.1:{int(target.stdout.readline())}/0"
         check = {"id": "page", "kind": "http", "target": url, "interval": CHECK_INTERVAL_S}
-        _register_in_batches(server, CHECKS, ttl=0)
-        with _memory(figures, "HTTP check", pid, CHECKS):
-            _register_in_batches(server, CHECKS, ttl=0, checks=[check])
+        _register_in_batches(server, count, ttl=0)
+        with _memory(figures, f"{title} check", pid, count):
+            _register_in_batches(server, count, ttl=0, checks=[check])
             time.sleep(CHECK_INTERVAL_S)
-        with _cpu(figures, "per probe of an HTTP check", pid, CHECKS):
+        with _cpu(figures, f"per probe of an {title} check", pid, count):
             time.sleep(CHECK_INTERVAL_S)
         (service, *_) = server.endpoint.request("GET", "/api/v1/services/s0")["instances"]
         assert service["health"] == "passing"
@@ -145,7 +154,8 @@ def measure() -> Figures:
     _requests(figures)
     with servers.waypost(PYTHON, 1) as server:
         uvloop.run(_watches(figures, server))
-    _checks(figures)
+    for scheme, count in CHECKS.items():
+        uvloop.run(_checks(figures, scheme, count))
     return figures
 
 

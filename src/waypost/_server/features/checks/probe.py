@@ -190,20 +190,29 @@ class TlsContexts:
     def __init__(self) -> None:
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
         """The context for each pair of (skips verification, is for gRPC)."""
+        self._creating = asyncio.Lock()
+        """Lets the probes that begin together share one loading of the system's certificates."""
 
     async def of(self, check: Check) -> ssl.SSLContext:
         key = (check.tls_skip_verify, check.kind == "grpc")
-        context = self._contexts.get(key)
-        if context is None:
-            # Use a thread, because loading the system certificates takes tens of milliseconds.
-            created = await asyncio.to_thread(ssl.create_default_context)
-            context = self._contexts.setdefault(key, created)
-            if check.tls_skip_verify:
-                context.check_hostname = False
-                context.verify_mode = ssl.CERT_NONE
-            if check.kind == "grpc":
-                context.set_alpn_protocols([grpc_probe.ALPN])
-        return context
+        if key not in self._contexts:
+            async with self._creating:
+                if key not in self._contexts:
+                    self._contexts[key] = await _new_context(check)
+        return self._contexts[key]
+
+
+async def _new_context(check: Check) -> ssl.SSLContext:
+    if check.tls_skip_verify:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
+    else:
+        # Use a thread, because loading the system certificates takes tens of milliseconds.
+        context = await asyncio.to_thread(ssl.create_default_context)
+    if check.kind == "grpc":
+        context.set_alpn_protocols([grpc_probe.ALPN])
+    return context
 
 
 class _ProbeConnection(asyncio.Protocol):

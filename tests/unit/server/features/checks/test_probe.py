@@ -1,8 +1,10 @@
 """Tests for a single probe against healthy and misbehaving targets."""
 
 import asyncio
+import ssl
 from base64 import b64encode
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -110,6 +112,22 @@ async def test_loading_certificates_is_no_timeout(monkeypatch: pytest.MonkeyPatc
     result = await run_probe(ok(), timeout_ms=1_000, target="https://127.0.0.1:{}/")
 
     assert result.status == "passing"
+
+
+@pytest.mark.parametrize("kind", ["http", "grpc"])
+async def test_probes_that_begin_together_load_the_certificates_once(
+    kind: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    load = Mock(side_effect=lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    monkeypatch.setattr(ssl, "create_default_context", load)
+    contexts = TlsContexts()
+    checks = [Check("c", kind=kind, tls_skip_verify=skips) for skips in (True, False) * 20]
+
+    found = await asyncio.gather(*map(contexts.of, checks))
+
+    assert load.call_count == 1
+    assert [each.verify_mode for each in found] == [ssl.CERT_NONE, ssl.CERT_REQUIRED] * 20
+    assert [each.check_hostname for each in found] == [False, True] * 20
 
 
 def redirects(server: Target, **responses: str) -> Handler:
