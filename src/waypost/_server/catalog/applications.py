@@ -209,7 +209,9 @@ def is_paused(catalog: Catalog, kind: EntryKind, name: ServiceName) -> bool:
     """Return True if a deploy has given a declared program no replicas on any machine."""
     source = catalog.declarations.sources.get((kind, name))
     stored = catalog.applications.get(source.name) if source else None
-    programs = stored.record.programs.values() if stored else ()
+    if stored is None:
+        return False
+    programs = stored.record.programs.values()
     return any(program.service == name and program.is_paused for program in programs)
 
 

@@ -10,6 +10,7 @@ sends the instances that it still cannot connect to, the *unreached* ones, to it
 
 import asyncio
 import contextvars
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 import msgspec
@@ -65,20 +66,28 @@ class CallFaults:
 
     def candidates(self) -> set[ServiceName]:
         """Return the services that may have a fault."""
+        return set[ServiceName]().union(*self._evidence())
+
+    def is_candidate(self, name: ServiceName) -> bool:
+        """Return True if a service is one of the ``candidates``."""
+        unreached, unusual, failing = self._evidence()
+        return name in unreached or name in unusual or name in failing
+
+    def _evidence(self) -> tuple[Collection[ServiceName], ...]:
         traffic = self._traffic
-        return {*self._unreached, *traffic.instance_calls.unusual, *traffic.call_health.failing}
+        return self._unreached, traffic.instance_calls.unusual, traffic.call_health.failing
 
     def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
         """Return the fault of a service with ``usable`` instances and an explanation, or None."""
-        calls = self._traffic.store.summary(name)
+        calls = self._traffic.store.troubled_summary(name)
+        is_unreached = len(self._unreached.get(name, ())) >= usable
         # Callers retry, so failed attempts need not mean failed calls. Errors and failed address
         # tests therefore count only if no attempt has succeeded.
-        responds = self._responds(name)
+        responds = bool(calls or is_unreached) and self._responds(name)
 
         if calls and not responds and calls.main_error == CONNECT:
             return "unreachable", f"Its callers cannot connect. {_CHECK_ADDRESS}"
 
-        is_unreached = len(self._unreached.get(name, ())) >= usable
         if is_unreached and not responds:
             why = "The registry cannot connect, and no successful call is reported."
             return "unreachable", f"{why} {_CHECK_ADDRESS}"

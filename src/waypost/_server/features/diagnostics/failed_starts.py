@@ -39,6 +39,10 @@ class FailedStarts:
         self._streaks: dict[ServiceName, dict[InstanceId, Streak]] = {}
         node.observers.on_applied.append(self._on_applied)
 
+    def __contains__(self, name: ServiceName) -> bool:
+        """Return True if a service has a streak, which may have ended since the last look."""
+        return name in self._streaks
+
     def add(self, own: Confirmation, failure: FailedStart) -> None:
         """Count a failed start, unless the record has no such replica."""
         name = self._placed_service(own, failure.instance)

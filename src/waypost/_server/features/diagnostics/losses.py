@@ -182,6 +182,14 @@ class Losses:
     def _recent(self, name: ServiceName, now_ms: int) -> list[_Loss]:
         return [loss for loss in self._losses.get(name, ()) if now_ms - loss.at_ms < _RETAINED_MS]
 
+    def has_any(self, name: ServiceName) -> bool:
+        """Return True if a service has a retained crash or failed start."""
+        if name in self._losses:
+            now_ms = self._node.writes.cluster_ms(self._node.clock())
+            if self._recent(name, now_ms):
+                return True
+        return name in self.failed_starts
+
     def loops(self, name: ServiceName) -> list[_Loss]:
         """Return the latest crash of each of a service's current crash loops."""
         now_ms = self._node.writes.cluster_ms(self._node.clock())

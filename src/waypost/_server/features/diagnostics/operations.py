@@ -41,10 +41,9 @@ from waypost._server.features.diagnostics.node_metrics import metrics_of_service
 from waypost._server.features.diagnostics.node_reports import NodeDetails, NodeReports
 from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
-from waypost._server.features.diagnostics.ranking import has_bad_calls
 from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
-from waypost._server.features.diagnostics.service_list import ServiceList
+from waypost._server.features.diagnostics.service_list import ServiceList, ServiceRow
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.diagnostics.visibility import (
@@ -189,14 +188,14 @@ class Diagnostics:
         catalog = self._registry.visible().catalog
 
         namespaces = set[str]()
-        services = list[ServiceHealth]()
+        services = list[ServiceRow]()
         if limit:
             names = list[str]()
             async for service in cooperatively(self.services.known_names()):
                 namespaces.add(namespace_of(service) or NO_NAMESPACE)
                 if name.lower() in service and is_in_namespace(namespace, service):
                     names.append(service)
-            services = await self.services.worst_first(names, query, order)
+            services = await self.services.rows(names, query, order)
 
         totals = await _count_services(services)
         has_reports = totals.without_reports < len(services)
@@ -206,7 +205,8 @@ class Diagnostics:
         # With etcd as the log, the nodes need no quorum among themselves.
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
 
-        listed = services[offset : offset + limit]
+        page = [row.health for row in services[offset : offset + limit]]
+        listed = await self.services.with_traffic(page)
         failures = await self.services.first_failures(listed)
         splits = await _splits_of(catalog, listed)
 
@@ -340,15 +340,15 @@ class _Totals(NamedTuple):
     with_bad_calls: int
 
 
-async def _count_services(services: list[ServiceHealth]) -> _Totals:
+async def _count_services(services: list[ServiceRow]) -> _Totals:
     states = Counter[str]()
     without_reports = 0
     with_bad_calls = 0
-    async for health in cooperatively(services):
-        states[health.state] += 1
-        if health.traffic is None:
+    async for row in cooperatively(services):
+        states[row.health.state] += 1
+        if not row.has_reports:
             without_reports += 1
-        if has_bad_calls(health):
+        if row.has_bad_calls:
             with_bad_calls += 1
     return _Totals(states, without_reports, with_bad_calls)
 

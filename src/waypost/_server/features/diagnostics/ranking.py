@@ -9,12 +9,13 @@ from waypost._protocol.reports.levels import Level
 
 def has_bad_calls(service: ServiceHealth) -> bool:
     """Return True if the calls to a service often fail, hang, or are all rejected."""
-    return service.cause == "rejecting" or bool(_levels(service) & {"impaired", "failing"})
+    levels = _levels(service)
+    return service.cause == "rejecting" or "impaired" in levels or "failing" in levels
 
 
-def _levels(service: ServiceHealth) -> set[Level | None]:
+def _levels(service: ServiceHealth) -> tuple[Level | None, ...]:
     traffic = service.traffic
-    return set() if traffic is None else {traffic.error_level, traffic.hang_level}
+    return () if traffic is None else (traffic.error_level, traffic.hang_level)
 
 
 def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
@@ -27,7 +28,7 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     3. Services with a known fault come first, and then those with bad calls.
     4. Absent services come last, and degraded ones first.
     5. A lower share of usable instances comes first.
-    6. Services with warnings come first, and then those with traffic reports.
+    6. Services with warnings come first.
 
     Exact traffic figures have no influence, because the lines would keep changing places.
     """
@@ -38,7 +39,6 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     is_degraded = service.state == "degraded"
     usable_share = service.pickable / max(service.instances, service.min_instances or 0, 1)
     has_warnings = "warning" in service.by_health
-    has_reports = service.traffic is not None
 
     return (
         not is_unusable,
@@ -49,7 +49,6 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
         not is_degraded,
         usable_share,
         not has_warnings,
-        not has_reports,
     )
 
 

@@ -1,14 +1,16 @@
 """List the services with their states, as the sender of the current request may see them."""
 
+from collections.abc import Iterable
 from contextlib import aclosing
-from typing import Final, NamedTuple
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from waypost._protocol.native.diagnostics import Failure, ServiceHealth
 from waypost._server.features.diagnostics.failures import FAILING, explain_dependencies, failures_of
 from waypost._server.features.diagnostics.missing import MissingServices
-from waypost._server.features.diagnostics.ranking import ORDERS, causes_first
+from waypost._server.features.diagnostics.ranking import ORDERS, causes_first, has_bad_calls
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.diagnostics.visibility import principal_may_inspect
@@ -31,6 +33,19 @@ class _Match(NamedTuple):
 
 
 _UNTESTED: Final = _Match(revision=None, matches=False)
+
+
+class ServiceRow(msgspec.Struct, frozen=True, gc=False):
+    """What the lists need to count and sort a service."""
+
+    health: ServiceHealth
+    """The state without the traffic figures, which are computed only for the shown services."""
+    has_reports: bool
+    has_bad_calls: bool
+    rank: Any
+    """The sort key of the order by health."""
+    basis: object | None
+    """The result of ``ServiceList._basis_of`` for which the row is valid."""
 
 
 class ServiceList:
@@ -57,15 +72,23 @@ class ServiceList:
         # Drop a service's entry when its last instance is removed.
         registry.unfiltered.on_removal(self._matches, self._matches.pop)
 
+        self._rank_of = causes_first(problems.depth_of)
+        self._rows: dict[str, ServiceRow] = {}
+        """The latest row of each usable service that has not changed since it was listed."""
+        self._node.observers.on_services_changed.append(self._forget_rows)
+
+    def _forget_rows(self, names: Iterable[str]) -> None:
+        if self._rows:
+            for name in names:
+                self._rows.pop(name, None)
+
     async def with_traffic(self, services: list[ServiceHealth]) -> list[ServiceHealth]:
         """Return the services with their current traffic added, where any is reported."""
-        completed = list[ServiceHealth]()
-        async for health in cooperatively(services):
-            if traffic := self._traffic.store.summary(health.service):
-                completed.append(msgspec.structs.replace(health, traffic=traffic))
-            else:
-                completed.append(health)
-        return completed
+        return await list_cooperatively(map(self._add_traffic, services))
+
+    def _add_traffic(self, health: ServiceHealth) -> ServiceHealth:
+        traffic = self._traffic.store.summary(health.service)
+        return msgspec.structs.replace(health, traffic=traffic) if traffic else health
 
     async def first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
         """Return one failure of each service that has any, by service name."""
@@ -88,10 +111,14 @@ class ServiceList:
         names = [*filter(catalog.shows, expected), *catalog.service_names()]
         return list(dict.fromkeys(names))
 
-    async def worst_first(
+    async def worst_first(self, names: list[str]) -> list[ServiceHealth]:
+        """Return the states of the named services, in the order by health."""
+        return [row.health async for row in cooperatively(await self.rows(names))]
+
+    async def rows(
         self, names: list[str], query: Query | None = None, order: str = "health"
-    ) -> list[ServiceHealth]:
-        """Return the states of the named services that match ``query``, in the given order."""
+    ) -> list[ServiceRow]:
+        """Return the rows of the named services that match ``query``, in the given order."""
         if query is not None:
             names = await self._matching(names, query)
 
@@ -101,12 +128,44 @@ class ServiceList:
             # The ranking is stable, so a rollout comes first among equally healthy services.
             names.sort(key=lambda name: name not in active)
 
-        services = [await self.health_of(name) async for name in cooperatively(names)]
-        key = ORDERS[order]
+        keyed = list[tuple[Any, ServiceRow]]()
+        async for name in cooperatively(names):
+            basis = self._basis_of(name)
+            row = self._rows.get(name)
+            if row is None or row.basis != basis:
+                row = await self._new_row(name, basis)
+            keyed.append((self._sort_key(row, order), row))
+
+        ranked = await sorted_cooperatively(keyed, itemgetter(0))
+        return await list_cooperatively(map(itemgetter(1), ranked))
+
+    def _sort_key(self, row: ServiceRow, order: str) -> Any:
         if order == "health":
-            key = causes_first(self._problems.depth_of)
-        ranked = await sorted_cooperatively(await self.with_traffic(services), key)
-        return await list_cooperatively(ranked)
+            return row.rank
+        return ORDERS[order](row.health if order == "name" else self._add_traffic(row.health))
+
+    def _basis_of(self, name: str) -> object | None:
+        """Return a value that stays equal while a service's row does, or None if there is none."""
+        basis = self._states.basis_of(name)
+        # The row of a service with failing dependencies depends on the principal.
+        if basis is None or name in self._problems.dependencies:
+            return None
+        return basis, self._traffic.store.outline(name)
+
+    async def _new_row(self, name: str, basis: object | None) -> ServiceRow:
+        """Judge a service, and keep its row if later lists can tell whether it is still valid."""
+        health = await self.health_of(name)
+        store = self._traffic.store
+        has_reports = store.outline(name) is not None
+        with_trouble = msgspec.structs.replace(health, traffic=store.troubled_summary(name))
+        # Among equally healthy services, those with traffic reports come first.
+        rank = (*self._rank_of(with_trouble), not has_reports)
+        row = ServiceRow(health, has_reports, has_bad_calls(with_trouble), rank, basis)
+
+        # The service may have changed while the judgment was paused.
+        if health.pickable and basis is not None and basis == self._basis_of(name):
+            self._rows[name] = row
+        return row
 
     async def health_of(self, name: str) -> ServiceHealth:
         """Return a service's state, with the failing dependencies that the principal may see."""

@@ -126,8 +126,25 @@ class ServiceStates:
         crashing = self.losses.failed_starts.services()
         return {*self._faults.candidates(), *self._missing.causes(), *crashing}
 
+    def basis_of(self, name: ServiceName) -> object | None:
+        """Return a value that stays equal as long as a usable service's judgment does.
+
+        The result is None after a recent crash or bad call, whose effect changes with time.
+        """
+        catalog = self._node.catalog
+        if name in catalog.crashes or self.losses.has_any(name) or self._faults.is_candidate(name):
+            return None
+        return (
+            catalog.service_revision(name),
+            catalog.checks.revision_of(name),
+            catalog.routing(name),
+            self._minimum_of(name),
+            self._traffic.store.troubled_summary(name),
+            self._traffic.instance_calls.has_succeeded(name),
+        )
+
     def judge(self, name: ServiceName) -> Steps[Judgment]:
-        """Return the state of a service."""
+        """Return the state of a service. ``basis_of`` must cover everything that this reads."""
         instances = yield from self._summaries.summarize(name)
         health = self._with_settings(name, instances.health)
         notes = self.losses.notes(name) | instances.failed
@@ -159,18 +176,19 @@ class ServiceStates:
 
     def _with_settings(self, name: ServiceName, health: ServiceHealth) -> ServiceHealth:
         """Add a service's declared minimum and its unmeasured versions."""
-        catalog = self._node.catalog
-        declared = catalog.declarations.services.get(name)
-        minimum = declared.min_instances if declared else None
-        if minimum and is_paused(catalog, "services", name):
-            minimum = 0
-        health = replace(health, min_instances=minimum)
+        health = replace(health, min_instances=self._minimum_of(name))
 
-        rule = catalog.routing(name)
+        rule = self._node.catalog.routing(name)
         if rule is not None and rule.unmeasured:
             unmeasured = tuple(version for version in health.versions if version in rule.unmeasured)
             health = replace(health, unmeasured=unmeasured)
         return health
+
+    def _minimum_of(self, name: ServiceName) -> int | None:
+        catalog = self._node.catalog
+        declared = catalog.declarations.services.get(name)
+        minimum = declared.min_instances if declared else None
+        return 0 if minimum and is_paused(catalog, "services", name) else minimum
 
     def _judge_unusable(
         self, health: ServiceHealth, instances: InstanceSummary, notes: dict[InstanceId, str]

@@ -63,15 +63,23 @@ class Series:
 
     def read(self, start: int, end: int) -> TrafficSeries:
         """Return the points of the slots from ``start`` up to, but excluding, ``end``."""
-        series = TrafficSeries(rate=[], error_rate=[], p50_ms=[], p99_ms=[])
+        series = TrafficSeries(rate=self.rates(start, end), error_rate=[], p50_ms=[], p99_ms=[])
         for slot in range(start, end):
             requests, errors, p50_ms, p99_ms = self._point(slot)
-            series.rate.append(rounded(requests / SLOT_S) if requests else None)
             has_error_rate = requests and not isnan(errors)
             series.error_rate.append(rounded(errors / requests) if has_error_rate else None)
             series.p50_ms.append(None if isnan(p50_ms) else rounded(p50_ms))
             series.p99_ms.append(None if isnan(p99_ms) else rounded(p99_ms))
         return series
+
+    def rates(self, start: int, end: int) -> list[float | None]:
+        """Return the attempts per second in the same slots as ``read``, or None for no attempts."""
+        first = self._end - len(self._points) // _FIELDS
+        rates: list[float | None] = [None] * (end - start)
+        for slot in range(max(start, first), min(end, self._end)):
+            if requests := self._points[(slot - first) * _FIELDS]:
+                rates[slot - start] = rounded(requests / SLOT_S)
+        return rates
 
     def _point(self, slot: int) -> Sequence[float]:
         """Return a slot's numbers, or ``_NO_POINT`` if the slot is outside the stored range."""

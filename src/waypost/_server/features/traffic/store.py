@@ -72,11 +72,20 @@ _OTHER_VERSIONS: Final = "\1"
 """The key of all versions that have no series, which bounds the work of merging a slot."""
 
 
+class Outline(NamedTuple):
+    """What a window contains. Finding that out costs far less than computing its figures."""
+
+    has_trouble: bool
+    """Whether any attempt has ended in an error or a client error, or was overdue."""
+    has_providers: bool
+    """Whether any provider has reported."""
+
+
 class StoredService:
     """The series and the latest slots of one service."""
 
-    __slots__ = ("last_called", "last_expired_called", "recent", "summary", "summary_end", "total",
-                 "versions")  # fmt: skip
+    __slots__ = ("last_called", "last_expired_called", "outline", "outline_end", "recent",
+                 "summary", "summary_end", "total", "versions")  # fmt: skip
 
     def __init__(self, owner: str, slot_number: int) -> None:
         self.total = Series(owner, slot_number)
@@ -91,6 +100,9 @@ class StoredService:
         self.summary: TrafficSummary | None = None
         self.summary_end = 0
         """The value of ``TrafficStore.end`` for which ``summary`` was computed."""
+        self.outline: Outline | None = None
+        self.outline_end = 0
+        """The same for ``outline``."""
 
 
 class _Overlap(NamedTuple):
@@ -332,15 +344,19 @@ class TrafficStore:
         if service is None:
             return None
 
-        slots = [slot for number, slot in service.recent.items() if start <= number < self.end]
+        slots = self._window_slots(service)
         if not any(slot.called or slot.served for slot in slots):
             return None
 
         # Traffic that has just begun is not averaged over the time before it began.
-        had_earlier_traffic = any(service.total.read(start - SPARKLINE_SLOTS, start).rate)
+        had_earlier_traffic = any(service.total.rates(start - SPARKLINE_SLOTS, start))
         began_s = start * SLOT_S if had_earlier_traffic else slots[0].began_s
         seconds = max(self.end * SLOT_S - began_s, 1.0)
         return Window(slots, seconds, self._inner_parts(service, slots))
+
+    def _window_slots(self, service: StoredService) -> list[ServiceSlot]:
+        start = self.end - WINDOW_SLOTS
+        return [slot for number, slot in service.recent.items() if start <= number < self.end]
 
     def _inner_parts(
         self, service: StoredService, slots: list[ServiceSlot]
@@ -360,6 +376,22 @@ class TrafficStore:
             parts.append(middle)
         return parts
 
+    def outline(self, name: ServiceName) -> Outline | None:
+        """Return the outline of a service's window, or None if there is no traffic."""
+        service = self.services.get(name)
+        if service is None:
+            return None
+
+        if service.outline_end != self.end:
+            service.outline = _outline_of(self._window_slots(service))
+            service.outline_end = self.end
+        return service.outline
+
+    def troubled_summary(self, name: ServiceName) -> TrafficSummary | None:
+        """Return a service's current figures only if they can show a fault (``has_trouble``)."""
+        outline = self.outline(name)
+        return self.summary(name) if outline and outline.has_trouble else None
+
     def summary(self, name: ServiceName) -> TrafficSummary | None:
         """Return a service's current figures, or None if there is no traffic."""
         service = self.services.get(name)
@@ -374,10 +406,9 @@ class TrafficStore:
 
     def _summarize(self, service: StoredService, window: Window) -> TrafficSummary:
         total = total_of(window.versions().values())
-        recent = service.total.read(self.end - SPARKLINE_SLOTS, self.end)
         return TrafficSummary(
             **msgspec.structs.asdict(total.figures(window.seconds)),
-            sparkline=recent.rate,
+            sparkline=service.total.rates(self.end - SPARKLINE_SLOTS, self.end),
             is_partial=any(slot.is_partial for slot in window.slots),
         )
 
@@ -387,6 +418,15 @@ class TrafficStore:
             for version, series in [(NO_VERSION, service.total), *service.versions.items()]:
                 for source, sums in list(series.local_counters.items()):
                     yield name, version, source, sums
+
+
+def _outline_of(slots: list[ServiceSlot]) -> Outline | None:
+    called = [sums for slot in slots for sums in slot.called.values()]
+    served = [sums for slot in slots for sums in slot.served.values()]
+    if not (called or served):
+        return None
+    has_trouble = any(sums.errors or sums.client_errors or sums.overdue for sums in called + served)
+    return Outline(has_trouble, has_providers=bool(served))
 
 
 def _close(service: StoredService, number: int, slot: ServiceSlot) -> None:

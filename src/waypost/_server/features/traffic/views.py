@@ -39,8 +39,10 @@ from waypost.model import Record, ServiceName, is_drained
 
 EXPORTED_MAX: Final = 1_000
 """The maximum number of combinations of service, version and source in the metrics."""
-_EXPORTED_BUCKETS: Final = range(6, 60, BUCKETS_PER_DOUBLING)
-"""The buckets that Prometheus receives, which double from 0.4 ms to 52 s."""
+_EXPORTED_BUCKETS: Final = {
+    bucket: f"{upper_bound_s(bucket):g}" for bucket in range(6, 60, BUCKETS_PER_DOUBLING)
+}
+"""The buckets that Prometheus receives, with their bounds, which double from 0.4 ms to 52 s."""
 _NO_INSTANCE_LABEL: Final = "(no instance)"
 """The version of the calls that found no instance. An error rate must include them."""
 _K = TypeVar("_K", str, tuple[str, str])
@@ -281,7 +283,10 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             samples["statuses"].append((labels | {"status": status}, count))
 
     async for name in cooperatively(list(store.services)):
-        summary = store.summary(name) if shows(name) else None
+        if len(samples["unaccounted"]) == EXPORTED_MAX:
+            break
+        outline = store.outline(name)
+        summary = store.summary(name) if outline and outline.has_providers and shows(name) else None
         if summary is not None and summary.unaccounted is not None:
             samples["unaccounted"].append(({"service": name}, summary.unaccounted))
 
@@ -292,7 +297,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
         metric("waypost_traffic_errors_total", samples["errors"]),
         metric("waypost_traffic_client_errors_total", samples["client_errors"]),
         metric("waypost_traffic_statuses_total", samples["statuses"]),
-        metric("waypost_traffic_unaccounted_ratio", samples["unaccounted"][:EXPORTED_MAX]),
+        metric("waypost_traffic_unaccounted_ratio", samples["unaccounted"]),
         metric("waypost_traffic_overdue_total", samples["overdue"]),
         metric("waypost_traffic_latency_seconds", samples["latency"]),
         metric("waypost_traffic_unlisted", unlisted),
@@ -303,10 +308,11 @@ def _histogram(labels: dict[str, str], sums: Sums) -> Samples:
     """Return the cumulative buckets of a latency histogram, followed by its sum."""
     cumulative = list(accumulate(sums.latency))
     # Reports have no exact sum, so take each attempt to lie in the middle of its bucket.
-    sum_s = sum(upper_bound_s(bucket - 0.5) * count for bucket, count in enumerate(sums.latency))
-    samples: Samples = []
-    for bucket in _EXPORTED_BUCKETS:
-        samples.append((labels | {"le": f"{upper_bound_s(bucket):g}"}, cumulative[bucket]))
+    counts = enumerate(sums.latency)
+    sum_s = sum(upper_bound_s(bucket - 0.5) * count for bucket, count in counts if count)
+    samples: Samples = [
+        ({**labels, "le": bound}, cumulative[bucket]) for bucket, bound in _EXPORTED_BUCKETS.items()
+    ]
     samples.append((labels | {"le": "+Inf"}, cumulative[-1]))
     samples.append((labels, sum_s))
     return samples
