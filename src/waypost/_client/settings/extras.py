@@ -6,7 +6,7 @@ from typing import Final
 
 from waypost.errors import Rejected
 
-_SERVER_MODULES: Final = ("httptools", "jwt", "prometheus_client", "zstandard")
+_SERVER_MODULES: Final = ("httptools", "jwt", "zstandard")
 """The modules that the server requires. uvloop is not listed because it is optional."""
 _INTEGRATION_EXTRAS: Final = ("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3")
 """The integrations whose libraries are installed by an extra, such as ``waypost[httpx]``.

@@ -1,59 +1,63 @@
-"""The Prometheus text format."""
+"""The Prometheus text format.
 
-from collections.abc import Iterable
+prometheus-client is not used, because it validates every name again for each sample. That makes a
+scrape of 2,000 services several times as expensive.
+"""
+
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import Final
 
-import prometheus_client
-from prometheus_client.registry import Collector
+from waypost._server.registry.metrics import Metric, Samples
+from waypost._server.runtime.chunking import cooperatively
 
-from waypost._server.registry.metrics import Metric
-from waypost._server.runtime.chunking import pause
-
-_SAMPLES_AT_ONCE: Final = 100
-"""The number of samples that prometheus-client renders in about 2 ms.
-
-The library renders a whole metric family (all samples with one name) in one call. For the largest
-family, that would stall the event loop for 400 ms, so families are rendered in parts.
-"""
+_SAMPLES_AT_ONCE: Final = 200
+"""The number of samples that are rendered in one step, which takes less than a millisecond."""
+_NOT_FINITE: Final = {"inf": "+Inf", "-inf": "-Inf", "nan": "NaN"}
 
 
 async def exposition(metrics: Iterable[Metric]) -> bytes:
     """Render metrics in the Prometheus text format."""
     texts: list[bytes] = []
     for family in metrics:
-        sample_count = max(len(family.samples), 1)  # An empty family still has its HELP and TYPE.
-        for start in range(0, sample_count, _SAMPLES_AT_ONCE):
-            text = prometheus_client.generate_latest(_Part(family, start))
-            if start > 0:  # The HELP and TYPE lines may appear only once for each family.
-                _help, _type, text = text.split(b"\n", 2)
-            texts.append(text)
-            await pause()
+        name = family.name
+        head = f"# HELP {name} {_escaped(family.help)}\n# TYPE {name} {family.kind}\n"
+        texts.append(head.encode())
+        async for start in cooperatively(range(0, len(family.samples), _SAMPLES_AT_ONCE)):
+            samples = family.samples[start : start + _SAMPLES_AT_ONCE]
+            texts.append("".join(_lines(family, samples)).encode())
     return b"".join(texts)
 
 
-class _Part(Collector):
-    """Consecutive samples of one metric family."""
-
-    def __init__(self, family: Metric, start: int) -> None:
-        self._family = family
-        self._samples = family.samples[start : start + _SAMPLES_AT_ONCE]
-
-    def collect(self) -> list[prometheus_client.Metric]:
-        name = self._family.name
-        kind = self._family.kind
-        part = prometheus_client.Metric(name.removesuffix("_total"), self._family.help, kind)
-
-        # In a histogram, a sample with an upper bound ("le") is a bucket, and any other is a sum.
-        for labels, value in self._samples:
-            if kind != "histogram":
-                part.add_sample(name, labels, value)
-            elif "le" in labels:
-                part.add_sample(f"{name}_bucket", labels, value)
-            else:
-                part.add_sample(f"{name}_sum", labels, value)
-
-            # The last bucket of a histogram also gives its count.
-            if labels.get("le") == "+Inf":
+def _lines(family: Metric, samples: Samples) -> Iterator[str]:
+    # In a histogram, a sample with an upper bound ("le") is a bucket, and any other is a sum.
+    name = family.name
+    for labels, value in samples:
+        if family.kind != "histogram":
+            yield _line(name, labels, value)
+        elif "le" not in labels:
+            yield _line(f"{name}_sum", labels, value)
+        else:
+            yield _line(f"{name}_bucket", labels, value)
+            if labels["le"] == "+Inf":  # The last bucket also gives the count.
                 others = {label: text for label, text in labels.items() if label != "le"}
-                part.add_sample(f"{name}_count", others, value)
-        return [part]
+                yield _line(f"{name}_count", others, value)
+
+
+def _line(name: str, labels: dict[str, str], value: float) -> str:
+    number = repr(float(value))
+    number = _NOT_FINITE.get(number, number)
+    if not labels:
+        return f"{name} {number}\n"
+    pairs = sorted(map(_pair, labels, labels.values()))
+    return f"{name}{{{','.join(pairs)}}} {number}\n"
+
+
+@lru_cache(maxsize=1024)  # The samples of a histogram repeat their labels.
+def _pair(label: str, value: str) -> str:
+    text = _escaped(value).replace('"', r"\"")
+    return f'{label}="{text}"'
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", r"\\").replace("\n", r"\n")

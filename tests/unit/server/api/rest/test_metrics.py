@@ -28,6 +28,14 @@ async def test_arbitrary_label_value_round_trips(value: str, number: float) -> N
     assert family.help == "Help with \\ and\nlines."
 
 
+async def test_labels_are_escaped_and_sorted() -> None:
+    samples = [({"b": 'x"} 1\n\\', "a": "é"}, math.inf), ({}, math.nan)]
+
+    text = await exposition([Metric("m", "gauge", "H.", samples)])
+
+    assert text.decode().splitlines()[2:] == [r'm{a="é",b="x\"} 1\n\\"} +Inf', "m NaN"]
+
+
 @pytest.mark.parametrize("count", [0, 100, 250])
 async def test_family_has_one_head_and_all_samples(count: int) -> None:
     samples = [({"n": str(n)}, 3.0) for n in range(count)]
