@@ -9,18 +9,20 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
+from unittest.mock import Mock
 
 import httpx2
 import pytest
 
 from tests.support.echo_app import App
 from tests.support.processes import run_process
+from waypost._client.consumer import refresh_scheduler
 from waypost._lifecycle.sockets import own_listener
 from waypost._net.host_port import split_host_port
 from waypost.errors import Invalid, NoInstance, Unavailable
 from waypost.model import Instance
-from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry
-from waypost.simple._urls import url_of
+from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry, _consumer, _registry
+from waypost.simple._urls import origin_of, url_of
 
 
 @pytest.fixture
@@ -52,6 +54,60 @@ def test_instance_is_found_until_it_is_deregistered(registry: ServiceRegistry) -
     registry.deregister("s1", "http://127.1.0.2:9001")
     registry.deregister("s1", "http://127.1.0.2:9001")
     assert registry.get_service("s1") is None
+
+
+def test_urls_are_built_once_for_each_change(
+    registry: ServiceRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    build = Mock(side_effect=url_of)
+    monkeypatch.setattr(_registry, "url_of", build)
+    registry.register("listed", "http://127.1.0.1:1")
+
+    registry.get_services("listed").clear()
+
+    assert registry.get_services("listed") == ["http://127.1.0.1:1"]
+    assert build.call_count == 1
+
+
+def test_registrations_share_a_refresh_that_the_next_lookup_awaits(
+    registry: ServiceRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Throttle the refreshes, as for a large service.
+    monkeypatch.setattr(refresh_scheduler, "THROTTLE_FROM_S", -1)
+    monkeypatch.setattr(refresh_scheduler, "THROTTLE_FACTOR", 1e9)
+    monkeypatch.setattr(refresh_scheduler, "THROTTLE_MAX_S", 600)
+    urls = [f"http://127.1.0.1:{port}" for port in range(1, 6)]
+    assert registry.get_services("large") == []
+    refresh = Mock()
+    registry._view("large")._ready().live_view.subscribers.refreshes.append(refresh)
+
+    for url in urls:
+        registry.register("large", url)
+
+    assert sorted(registry.get_services("large")) == urls
+    assert refresh.call_count == 1
+    for url in urls:
+        registry.deregister("large", url)
+    assert registry.get_service("large") is None
+
+
+def test_consumer_remembers_a_limited_number_of_urls(
+    registry: ServiceRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_consumer, "CHOSEN_PRUNE_ABOVE", 2)
+    monkeypatch.setattr(_consumer, "CHOSEN_MAX", 4)
+    for port in range(1, 7):
+        registry.register("many", f"http://127.1.0.1:{port}")
+    with ServiceConsumer("many", registry, policy="round_robin") as consumer:
+        picked = [consumer.get_service_url() for _ in range(6)]
+        assert list(consumer._chosen) == picked[2:]
+
+        for url in picked:
+            registry.deregister("many", url)
+        registry.register("many", "http://127.1.0.1:7")
+        new = consumer.get_service_url()
+
+        assert list(consumer._chosen) == [picked[-1], new]
 
 
 def test_policies_are_chosen_by_name(registry: ServiceRegistry) -> None:
@@ -104,6 +160,19 @@ def test_malformed_url_is_rejected(registry: ServiceRegistry, url: str, message:
     ):
         with pytest.raises(Invalid, match=message):
             method()
+
+
+@pytest.mark.parametrize(
+    ("url", "origin"),
+    [
+        ("HTTP://a:1/b://c", "http://a:1"),
+        ("https://[::1]:2?to=http://a:1", "https://[::1]:2"),
+        ("http://a:1@b#c", "http://a:1@b"),
+        ("/to/http://a:1", ""),
+    ],
+)
+def test_origin_ends_before_the_path(url: str, origin: str) -> None:
+    assert origin_of(url) == origin
 
 
 def test_scheme_defaults_to_http() -> None:

@@ -6,6 +6,7 @@ choice for each *origin*, which is the scheme, host and port of a URL.
 """
 
 import threading
+from collections import OrderedDict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Self, Unpack
 
@@ -38,7 +39,7 @@ CHOSEN_MAX: Final = 4096
 The limit keeps the URLs of removed providers from accumulating in memory.
 """
 CHOSEN_PRUNE_ABOVE: Final = 256
-"""The number of cached URLs above which the URLs of removed providers are dropped.
+"""The number of cached URLs above which the oldest is dropped if its provider was removed.
 
 Below this number, a call to a removed provider's URL still fails over to another provider.
 """
@@ -87,7 +88,7 @@ class ServiceConsumer:
         self._callers_registry = registry
         self._registry = registry or ServiceRegistry()
         self._policy: PolicyName | PolicyFunction | None = policy
-        self._chosen: dict[str, Choice] = {}
+        self._chosen = OrderedDict[str, Choice]()
         """The latest pick for each origin, oldest first. ``call_service`` looks its URL up here."""
 
         if policy == "affinity":
@@ -143,7 +144,7 @@ class ServiceConsumer:
         origin = origin_of(url)
 
         with self._lock:
-            previous = self._chosen.pop(origin, None)  # The new choice moves to the end.
+            previous = self._chosen.get(origin)
             # If two services have had this origin, ``call_service`` cannot tell which one a URL
             # belongs to, and must not fail over.
             is_ambiguous = previous is not None and (
@@ -152,7 +153,8 @@ class ServiceConsumer:
             self._chosen[origin] = Choice(
                 registry, service, endpoint, is_ambiguous, key, tls_name=full_host_of(name)
             )
-            if previous is None and len(self._chosen) > CHOSEN_PRUNE_ABOVE:
+            self._chosen.move_to_end(origin)
+            if previous is None:
                 self._forget_oldest()
         return url
 
@@ -160,12 +162,12 @@ class ServiceConsumer:
         return live_service_of(registry._view(name, self._policy))  # pyright: ignore[reportPrivateUsage]
 
     def _forget_oldest(self) -> None:
-        """Forget the oldest URL whose provider is gone, or the oldest of all if space is short."""
-        is_full = len(self._chosen) > CHOSEN_MAX
-        for origin, choice in self._chosen.items():
-            if is_full or choice.is_gone:
-                del self._chosen[origin]
+        """Forget the oldest URLs while their providers are gone, or while space is short."""
+        while len(self._chosen) > CHOSEN_PRUNE_ABOVE:
+            oldest = next(iter(self._chosen.values()))
+            if len(self._chosen) <= CHOSEN_MAX and not oldest.is_gone:
                 return
+            self._chosen.popitem(last=False)
 
     def start(self) -> "httpx2.Response":
         """Pick a provider of this consumer's service, and send it a GET request.

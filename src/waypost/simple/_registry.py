@@ -17,6 +17,7 @@ from waypost._os.concealed import conceal
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
+from waypost.model import Instance
 from waypost.simple._urls import PATH, SCHEME, split_url, url_of
 
 if TYPE_CHECKING:
@@ -80,6 +81,8 @@ class ServiceRegistry:
             raise
 
         self._views: dict[tuple[str, PolicyName | PolicyFunction | None], BlockingService] = {}
+        self._listed: dict[str, tuple[tuple[Instance, ...], tuple[str, ...]]] = {}
+        """The instances and the URLs of the latest ``get_services``, for each of ``_views``."""
         self._registered: dict[tuple[str, str], BlockingRegistration] = {}
         self._lock = threading.Lock()
         if embedded:
@@ -223,7 +226,12 @@ class ServiceRegistry:
             Denied: The token may not resolve this service.
             Unavailable: The registry is unreachable and nothing is cached.
         """
-        return list(dict.fromkeys(map(url_of, self._view(name).instances)))
+        instances = self._view(name).instances
+        listed, urls = self._listed.get(name, ((), ()))
+        if listed is not instances:  # A view returns the same tuple until the service changes.
+            urls = tuple(dict.fromkeys(map(url_of, instances)))
+            self._listed[name] = instances, urls
+        return list(urls)
 
     def _view(
         self, name: str, policy: PolicyName | PolicyFunction | None = None
@@ -236,8 +244,12 @@ class ServiceRegistry:
                 self._views[name, policy] = view
                 # A view keeps its watch open. Drop the cached views whenever the client sweeps for
                 # unused services, so that it can release them.
-                current_core(self._client).on_sweep.add(self._views.clear)
+                current_core(self._client).on_sweep.add(self._forget_views)
         return view
+
+    def _forget_views(self) -> None:
+        self._views.clear()
+        self._listed.clear()
 
     def close(self) -> None:
         """Deregister this object's URLs, disconnect, and stop the embedded registry, if any.

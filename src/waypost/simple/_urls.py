@@ -3,6 +3,7 @@
 An instance has fields for the host and the port. The scheme and the path are in its metadata.
 """
 
+import re
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -16,6 +17,8 @@ SCHEME: Final = "scheme"
 """The metadata key for the scheme of a provider's URL."""
 PATH: Final = "path"
 """The metadata key for the path of a provider's URL."""
+_ORIGIN: Final = re.compile(r"([^:/?#]*)://([^/?#]*)")
+"""A URL's scheme and authority. ``urlsplit`` is fast only for the 128 URLs that it caches."""
 
 
 class UrlParts(NamedTuple):
@@ -60,6 +63,6 @@ def _invalid(url: str, problem: str) -> Invalid:
 
 
 def origin_of(url: str) -> str:
-    """Return the scheme, host and port of a URL, such as "http://10.0.0.5:9001"."""
-    parts = urlsplit(url)
-    return f"{parts.scheme}://{parts.netloc}"
+    """Return the scheme, host and port of a URL, such as "http://10.0.0.5:9001", or ""."""
+    found = _ORIGIN.match(url)
+    return f"{found[1].lower()}://{found[2]}" if found else ""

@@ -2,7 +2,8 @@
 
 A *pause* is a time in which the process was frozen, as on a serverless platform or in a sleeping
 laptop. The application then resumes before the client has learned what changed. The client's
-``PauseDetector`` brings the views up to date, and this module lets a caller wait for that.
+``PauseDetector`` brings the views up to date, and this module lets a caller wait for that. A caller
+waits in the same way for a delayed refresh that contains a write of its own client.
 """
 
 import asyncio
@@ -33,6 +34,7 @@ class Freshness:
         is_pool_filled: Callable[[], bool],
     ) -> None:
         self._live_view = live_view
+        self._scheduler = live_view.scheduler
         self._pauses = pauses
         self._client_loop = client_loop
         self._is_pool_filled = is_pool_filled
@@ -49,7 +51,7 @@ class Freshness:
         # The difference can be negative, because the system clock can be set back.
         if self._has_caught_up_once and -QUIET_S < now - self._pauses.used_at < QUIET_S:
             self._pauses.used_at = now
-            return False
+            return self._scheduler.is_required
         return self._is_pool_filled()  # A pool that was never filled has nothing to update.
 
     async def catch_up(self, time_left_s: float = 0.0) -> None:
@@ -67,8 +69,11 @@ class Freshness:
         self._note_caught_up()
 
     def catch_up_blocking(self, time_left_s: float = 0.0) -> None:
-        """Block until ``catch_up`` has ended, unless this is the thread that would run it."""
-        if not self._client_loop.is_here:
+        """Block until ``catch_up`` has ended. The thread that would run it only refreshes."""
+        if self._client_loop.is_here:
+            if self._scheduler.is_required:
+                self._scheduler.flush()
+        else:
             with suppress(Unavailable):
                 work = self._client_loop.submit(self._update_on_client_loop(time_left_s))
                 work.wait(self._pauses.caller_timeout_s(time_left_s))
@@ -80,7 +85,7 @@ class Freshness:
         else:
             await self._pauses.catch_up()
 
-        self._live_view.scheduler.flush()  # Pass the view's changes on to the pool.
+        self._scheduler.flush()  # Pass the view's changes on to the pool.
         await self._live_view.wait_until_cached()
 
     def _note_caught_up(self) -> None:

@@ -47,6 +47,8 @@ class RefreshScheduler:
         self._handle: asyncio.Handle | None = None
         """The event loop's handle of the scheduled refresh, or None in the idle state."""
         self.is_postponed = False
+        self.is_required = False
+        """Whether the scheduled refresh must run before a pool is used. ``Freshness`` runs it."""
         self._throttled_until = 0.0
         """The event loop time before which no urgent refresh starts."""
 
@@ -75,6 +77,13 @@ class RefreshScheduler:
             self._handle = asyncio.get_running_loop().call_later(POSTPONE_S, self._run)
         self.is_postponed = True
 
+    def require_before_use(self) -> None:
+        """Make the next use of a pool wait for the scheduled refresh, if there is one.
+
+        Unlike ``flush``, this lets many writes in a row share one refresh.
+        """
+        self.is_required = self._handle is not None
+
     def flush(self) -> None:
         """Run the scheduled refresh now, if there is one, even during throttling."""
         if self._handle is not None:
@@ -91,7 +100,10 @@ class RefreshScheduler:
         loop = asyncio.get_running_loop()
         began_at = loop.time()
 
-        self._refresh()
+        try:
+            self._refresh()
+        finally:
+            self.is_required = False
         self.is_postponed = False
 
         took_s = loop.time() - began_at

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
 from weakref import WeakSet
 
 import msgspec
@@ -40,6 +40,7 @@ from waypost._protocol.reports.tally import CallResult
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.queries import matching, select
+from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import Change, Instance, Query, Record, ServiceName
 
@@ -60,6 +61,14 @@ The time is shorter than ``IDLE_S``, because an empty view is of no use during a
 """
 _CALLER_SEED: Final = os.urandom(16).hex()
 """Distinguishes the processes of different containers, which often have the same pid."""
+
+
+class _Called(NamedTuple):
+    """The instances that get calls, with the values from which they were selected."""
+
+    endpoints: tuple[TrackedEndpoint, ...]
+    rule: RoutingRule | None
+    instances: tuple[Instance, ...]
 
 
 class LiveService:
@@ -129,6 +138,7 @@ class LiveService:
         )
         self.records: tuple[Record, ...] = ()
         """The records that match the query, as of the latest refresh."""
+        self._called = _Called((), None, ())
         self._may_postpone = True
         """Whether the pool may take small changes without a refresh. See ``_postpone``."""
 
@@ -313,10 +323,19 @@ class LiveService:
         return self.records
 
     def called_instances(self) -> tuple[Instance, ...]:
-        """Return the instances that get calls, without those that only stand by for a failure."""
+        """Return the instances that get calls, without those that only stand by for a failure.
+
+        The result is the same object until the next refresh.
+        """
         self._stop_postponing()
-        records = [endpoint.record for endpoint in self.pool.endpoints]
-        return tuple(record.instance for record in serving(records, self.live_view.rule))
+        called = self._called
+        endpoints = self.pool.endpoints
+        rule = self.live_view.rule
+        if called.endpoints is not endpoints or called.rule is not rule:
+            records = serving([endpoint.record for endpoint in endpoints], rule)
+            called = _Called(endpoints, rule, tuple(record.instance for record in records))
+            self._called = called
+        return called.instances
 
     def _stop_postponing(self) -> None:
         """Run a postponed refresh, and postpone no more, because a list must show every change."""

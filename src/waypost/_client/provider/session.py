@@ -185,10 +185,10 @@ class ClientSession:
                 async with asyncio.timeout(self.timeout_s):
                     await connection.fence()  # Receive the events that the node has sent so far.
 
-        # A view that changes often delays its refresh. Run a delayed refresh now.
+        # A large view delays its refresh, but the next pick must not miss the client's own write.
         live_view = self._views.find(service)
         if live_view is not None:
-            live_view.scheduler.flush()
+            live_view.scheduler.require_before_use()
 
     async def drain(
         self,
