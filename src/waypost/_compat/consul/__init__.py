@@ -9,7 +9,7 @@ request to its handler. The handlers are grouped like the chapters of Consul's d
 - ``agent`` finds the machine that a request refers to, and ``registration`` has the rules for ids.
 - ``catalog_view`` renders responses, using ``node_view``, ``service_view`` and ``check_view``.
 - ``precedence`` chooses among the instances that have the same id on a node.
-- ``service_reads`` runs the queries for one service.
+- ``service_reads`` runs the queries for one service, and ``cached_service`` encodes its instances.
 - ``blocking_queries`` implements long polling on the topics in ``topics`` and ``table_topics``.
 - ``state`` holds the caches and the topics.
 

@@ -64,6 +64,7 @@ Build = Callable[[], Awaitable[list[bytes]]]
 """A function that builds the JSON body of a response, in parts."""
 _T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
+decode_json: Final = msgspec.json.Decoder().decode
 
 
 class _ListLane(NamedTuple):

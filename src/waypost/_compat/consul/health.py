@@ -5,7 +5,8 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from waypost._compat.consul.call import Call, encode_array, encode_json
+from waypost._compat.consul.cached_service import CachedService
+from waypost._compat.consul.call import Call, decode_json, encode_array, encode_json
 from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.check_view import render_check
 from waypost._compat.consul.filters import (
@@ -15,6 +16,7 @@ from waypost._compat.consul.filters import (
     Test,
     by_check,
     entry_test,
+    match_all,
     wanted_meta,
 )
 from waypost._compat.consul.lookups import Lookup
@@ -24,7 +26,10 @@ from waypost._compat.consul.service_reads import read_service, reply_with_entrie
 from waypost._compat.consul.state import ConsulState
 from waypost._protocol.health_checks import ALIVE
 from waypost._server.api.http_server.app import Response
+from waypost._server.catalog.rows import pack
+from waypost._server.registry.reads.encodings import encodings
 from waypost._server.runtime.chunking import cooperatively, json_array, sorted_cooperatively
+from waypost.model import Record
 
 _STATUSES: Final = ("any", "passing", "warning", "critical")
 _Encoded = tuple[str, str, bytes]
@@ -138,28 +143,42 @@ async def _all_checks(call: Call, status: str, test: Test) -> list[bytes]:
     1. A node that runs a fallback is shown as if it were still responding.
     2. The other suspect instances report the failure in a check of their own.
     """
-    view = call.view()
-    catalog = call.reads.catalog
-    protects_fallbacks = status == "any"
+    cache = encodings()
+    is_narrowed = call.query.is_narrowed
+
+    def matching(checks: tuple[_Encoded, ...]) -> Iterable[_Encoded]:
+        return [check for check in checks if test(decode_json(check[2]))] if is_narrowed else checks
 
     of_instances: list[_Encoded] = []
     fallback_nodes = set[str]()
-    async for name in cooperatively(filter(call.lists, catalog.service_names())):
-        async for record in cooperatively(await view.records(name)):
-            shown = view.checks.render_for_instance(
-                record, node_may_look_healthy=protects_fallbacks
-            )
-            of_instances += _encoded(_with_status(shown, status), test)
-            if protects_fallbacks and view.checks.is_fallback(record):
-                fallback_nodes.add(record.instance.node)
+    async for name in cooperatively(filter(call.lists, call.reads.catalog.service_names())):
+        service = CachedService(call.state, name, call.namespace)
+        async for member in cooperatively(await service.members()):
+            of_instances += matching(service.encode(member, _encode_instance_checks, status))
+            if status == "any" and service.is_fallback(member):
+                fallback_nodes.add(member.node)
 
     of_nodes: list[_Encoded] = []
-    async for name, _ in cooperatively(await view.nodes.list_all()):
-        shown = view.checks.render_for_node(name, affects_fallback=name in fallback_nodes)
-        revised = [_with_rules_revision(check, catalog.rules_revision) for check in shown]
-        of_nodes += _encoded(_with_status(revised, status), test)
+    async for name, _ in cooperatively(await call.view().nodes.list_all()):
+        catalog = call.reads.catalog
+        inputs = name, status, name in fallback_nodes, catalog.rules_revision
+        key = _encode_node_checks, pack(catalog.checks.of_node(name)), *inputs
+        of_nodes += matching(cache.get(key, _encode_node_checks, call, *inputs))
 
     return await _array(of_nodes, of_instances)
+
+
+def _encode_instance_checks(view: CatalogView, record: Record, status: str) -> tuple[_Encoded, ...]:
+    shown = view.checks.render_for_instance(record, node_may_look_healthy=status == "any")
+    return tuple(_encoded(_with_status(shown, status), match_all))
+
+
+def _encode_node_checks(
+    call: Call, name: str, status: str, runs_fallback: bool, rules_revision: int
+) -> tuple[_Encoded, ...]:
+    shown = call.view().checks.render_for_node(name, affects_fallback=runs_fallback)
+    revised = [_with_rules_revision(check, rules_revision) for check in shown]
+    return tuple(_encoded(_with_status(revised, status), match_all))
 
 
 def _with_status(checks: Iterable[Datum], status: str) -> Iterable[Datum]:

@@ -40,6 +40,8 @@ class ConsulState:
         self, reads: ReadView, address: str, datacenter: str, nomad_history: NomadHistory
     ) -> None:
         self.reads = reads
+        self.whole = reads
+        """The view that ``filtered_for`` does not replace. Use it only to build cache keys."""
         self.nomad_history = nomad_history
         self.datacenter = datacenter
         self.address = address

@@ -8,8 +8,8 @@ Eureka consumers call every instance that is ``UP``, so the status must express 
   ``UNKNOWN``, because a Spring provider reports its listed status as its own health, and ``DOWN``
   or ``OUT_OF_SERVICE`` would fail its liveness probe.
 
-Each instance's ``InstanceInfo`` and encoded bytes are reused until the instance changes. Changing
-one instance out of 10,000 only requires encoding that instance and comparing the others.
+The encoded instances are kept in the shared cache, ``registry.reads.encodings``. Changing one
+instance out of 10,000 only requires encoding that instance.
 """
 
 import math
@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from waypost._compat.eureka.bodies import SPARE_KEY, InstanceInfo, Status
@@ -25,7 +26,9 @@ from waypost._compat.eureka.instances import info_of_record
 from waypost._compat.eureka.statuses import override_of, status_of
 from waypost._compat.eureka.vip_addresses import short_address, with_addresses
 from waypost._protocol.routing.offers import Candidate, candidate_of
+from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.namespaces import is_listed, short_name
+from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
@@ -35,26 +38,68 @@ WINDOW_MS: Final = 180_000
 """The period covered by a delta, the response with the recent changes. It is Eureka's default."""
 
 
+class ListedInstance(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An instance, with everything else that decides how Eureka shows it."""
+
+    row: Row
+    omitted_namespace: str
+    """The namespace to remove from the instance's names, if any."""
+    ttl_ms: int
+    status: Status
+    is_spare: bool
+    is_suspect: bool
+
+    def info(self) -> InstanceInfo:
+        record = unpack(self.row)
+        if namespace := self.omitted_namespace:
+            service = short_name(record.instance.service, namespace)
+            instance = replace(record.instance, service=service)
+            record = replace(record, instance=with_addresses(instance, short_address, namespace))
+
+        info = info_of_record(
+            record, status=self.status, override=override_of(record), ttl_ms=self.ttl_ms
+        )
+        if self.is_spare:
+            return replace(info, status="UNKNOWN", metadata=info.metadata | {SPARE_KEY: "true"})
+        return info
+
+    @property
+    def shown_status(self) -> Status:
+        return "UNKNOWN" if self.is_spare else self.status
+
+    def encoded(self, form: Form) -> bytes:
+        return encodings().call(_encode, self, form)
+
+    def app(self) -> str:
+        """Return the name of the instance's application."""
+        return encodings().call(_app_of, self)
+
+    def addresses(self, field: str) -> tuple[str, ...]:
+        """Return the addresses in the field ``vipAddress`` or ``secureVipAddress``."""
+        return encodings().call(_addresses_in, self, field)
+
+
+def _encode(instance: ListedInstance, form: Form) -> bytes:
+    return encode_instance(instance.info(), form)
+
+
+def _app_of(instance: ListedInstance) -> str:
+    return instance.info().app
+
+
+def _addresses_in(instance: ListedInstance, field: str) -> tuple[str, ...]:
+    return tuple(instance.info().texts.get(field, "").split(","))
+
+
 class ApplicationView:
-    """One revision of a service, rendered as a Eureka application.
+    """One revision of a service, rendered as a Eureka application."""
 
-    ``infos`` and ``records`` always have the same keys, sorted by instance id.
-    """
-
-    __slots__ = (
-        "_applications",
-        "_encoded",
-        "counts",
-        "infos",
-        "list_all_until_ms",
-        "records",
-        "revision",
-    )
+    __slots__ = ("_applications", "counts", "instances", "list_all_until_ms", "revision")
 
     def __init__(self, revision: Revision) -> None:
         self.revision = revision
-        self.records: dict[InstanceId, Record] = {}
-        self.infos: dict[InstanceId, InstanceInfo] = {}
+        self.instances: dict[InstanceId, ListedInstance] = {}
+        """The instances, sorted by id."""
         self.counts = Counter[Status]()
         self.list_all_until_ms = 0.0
         """The cluster time until which a delta lists all instances, because of spares.
@@ -64,39 +109,14 @@ class ApplicationView:
         A client that misses this period finds a different hash code, and fetches the full registry.
         """
         self._applications: dict[Form, list[bytes]] = {}
-        self._encoded: dict[Form, dict[InstanceId, bytes]] = {}
-
-    def add(self, record: Record, info: InstanceInfo) -> None:
-        key = record.instance.id
-        self.records[key] = record
-        self.infos[key] = info
-        self.counts[info.status] += 1
-
-    def add_unchanged(self, key: InstanceId, before: "ApplicationView") -> None:
-        """Copy an instance, with its cached encodings, from the service's previous view."""
-        info = before.infos[key]
-        self.records[key] = before.records[key]
-        self.infos[key] = info
-        self.counts[info.status] += 1
-        for form, encodings in before._encoded.items():
-            if key in encodings:
-                self._encoded.setdefault(form, {})[key] = encodings[key]
-
-    def instance(self, instance_id: InstanceId, form: Form) -> bytes:
-        """Return one encoded instance, and cache the encoding."""
-        encodings = self._encoded.setdefault(form, {})
-        encoded = encodings.get(instance_id)
-        if encoded is None:
-            encoded = encode_instance(self.infos[instance_id], form)
-            encodings[instance_id] = encoded
-        return encoded
 
     async def application(self, form: Form) -> list[bytes]:
         """Return the encoded ``application`` element for the whole service."""
         chunks = self._applications.get(form)
         if chunks is None:
-            app = next(iter(self.infos.values())).app
-            instances = [self.instance(key, form) async for key in cooperatively(self.infos)]
+            listed = self.instances.values()
+            app = next(iter(listed)).app()
+            instances = [instance.encoded(form) async for instance in cooperatively(listed)]
             chunks = await encode_application(app, instances, form)
             self._applications[form] = chunks
         return chunks
@@ -118,7 +138,7 @@ class Renderer:
     async def render(
         self, service: ServiceName, revision: Revision, before: ApplicationView | None
     ) -> ApplicationView:
-        """Render a service, and reuse the unchanged instances of its previous view."""
+        """Render a service. ``before`` is its previous view, which may have had spares."""
         catalog = self._reads.catalog
         rule = catalog.routing(service)
         weights_across_sites: Mapping[tuple[str, InstanceId], int] = {}
@@ -126,10 +146,11 @@ class Renderer:
             weights_across_sites = self._reads.locate(service).weights
 
         # Apply the routing rule. The resulting offers say which instances get calls.
-        records = dict[InstanceId, Record]()
+        rows = dict[InstanceId, Row]()
         candidates = list[Candidate]()
-        async for record in cooperatively(catalog.records(service)):
-            records[record.instance.id] = record
+        async for row in cooperatively(catalog.rows(service)):
+            record = unpack(row)
+            rows[record.instance.id] = row
             candidates.append(candidate_of(record))
         offers = await in_slices(offers_for(rule, candidates))
 
@@ -138,45 +159,36 @@ class Renderer:
             # Assume that the last spare is gone. The loop below corrects this if it finds one.
             view.list_all_until_ms = min(before.list_all_until_ms, catalog.now_ms + WINDOW_MS)
 
-        async for key in cooperatively(await sorted_cooperatively(records)):
-            record = records.pop(key)
+        namespace = self._namespace_to_omit(service)
+        async for key in cooperatively(await sorted_cooperatively(rows)):
+            row = rows[key]
+            record = unpack(row)
             role = offers.of(record).role
-            gets_calls = role == "serving"
-            status = status_of(record, is_resolvable=gets_calls)
-
             is_spare = _is_spare(record, role, weights_across_sites)
             if is_spare:
-                status = "UNKNOWN"
                 view.list_all_until_ms = math.inf
 
-            if before and before.records.get(key) == record and before.infos[key].status == status:
-                view.add_unchanged(key, before)
-                continue
-
-            info = self.info_of(record, is_resolvable=gets_calls)
-            if is_spare:
-                info = replace(info, status=status, metadata=info.metadata | {SPARE_KEY: "true"})
-            view.add(record, info)
+            status = status_of(record, is_resolvable=role == "serving")
+            ttl_ms = catalog.ttl_ms_of(record)
+            instance = ListedInstance(row, namespace, ttl_ms, status, is_spare, record.suspect)
+            view.instances[key] = instance
+            view.counts[instance.shown_status] += 1
 
         return view
 
-    def info_of(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:
+    def render_alone(self, record: Record, *, is_resolvable: bool) -> ListedInstance:
         """Render one instance. ``is_resolvable`` is False if it should get no calls."""
-        catalog = self._reads.catalog
-        shown = record
-        service = record.instance.service
-        if self.omits_namespace(service):
-            namespace = self._omitted_namespace
-            instance = replace(record.instance, service=short_name(service, namespace))
-            instance = with_addresses(instance, short_address, namespace)
-            shown = replace(record, instance=instance)
-
-        return info_of_record(
-            shown,
-            status=status_of(record, is_resolvable=is_resolvable),
-            override=override_of(record),
-            ttl_ms=catalog.ttl_ms_of(record),
+        return ListedInstance(
+            pack(record),
+            self._namespace_to_omit(record.instance.service),
+            self._reads.catalog.ttl_ms_of(record),
+            status_of(record, is_resolvable=is_resolvable),
+            is_spare=False,
+            is_suspect=record.suspect,
         )
+
+    def _namespace_to_omit(self, service: ServiceName) -> str:
+        return self._omitted_namespace if self.omits_namespace(service) else ""
 
 
 def _is_spare(

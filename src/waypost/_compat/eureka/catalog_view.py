@@ -22,7 +22,6 @@ from waypost._compat.eureka.encoding import (
     compress,
     encode_application,
     encode_applications,
-    encode_instance,
     with_action,
 )
 from waypost._compat.eureka.names import app_of
@@ -152,13 +151,13 @@ class CatalogView:
     ) -> bytes:
         # The history may be newer than the rendered application. The latter decides whether the
         # instance exists, so that the delta agrees with the hash code.
-        if rendered is not None and entry.instance_id in rendered.infos:
+        if rendered is not None and entry.instance_id in rendered.instances:
             action = "MODIFIED" if entry.action == "DELETED" else entry.action
-            return with_action(rendered.instance(entry.instance_id, form), action, form)
+            return with_action(rendered.instances[entry.instance_id].encoded(form), action, form)
 
         assert entry.last_row is not None, "An instance without a view must be in the history."
-        info = self._renderer.info_of(unpack(entry.last_row), is_resolvable=True)
-        return with_action(encode_instance(info, form), "DELETED", form)
+        last = self._renderer.render_alone(unpack(entry.last_row), is_resolvable=True)
+        return with_action(last.encoded(form), "DELETED", form)
 
     async def application(self, service: ServiceName, form: Form) -> list[bytes] | None:
         """Encode one application, or return None if it has no instances."""
@@ -182,7 +181,7 @@ class CatalogView:
         catalog = self._reads.catalog
         others = catalog.records(service) if record.suspect else ()
         gets_calls = Offers(catalog.routing(service), others).serves(record)
-        encoded = encode_instance(self._renderer.info_of(record, is_resolvable=gets_calls), form)
+        encoded = self._renderer.render_alone(record, is_resolvable=gets_calls).encoded(form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
     async def instance_in_any_service(self, instance_id: InstanceId, form: Form) -> bytes | None:
@@ -218,11 +217,11 @@ class CatalogView:
         async for _, rendered in self._listed_applications(visible_names):
             instances = list[bytes]()
             app = ""
-            async for key, info in cooperatively(rendered.infos.items()):
-                if address in info.texts.get(field, "").split(","):
-                    counts[info.status] += 1
-                    app = app or info.app
-                    instances.append(rendered.instance(key, form))
+            async for instance in cooperatively(rendered.instances.values()):
+                if address in instance.addresses(field):
+                    counts[instance.shown_status] += 1
+                    app = app or instance.app()
+                    instances.append(instance.encoded(form))
             if instances:
                 parts.append(await encode_application(app, instances, form))
 

@@ -55,8 +55,8 @@ async def recent_changes(
         lists_all = now_ms < view.list_all_until_ms
         if not lists_all and service not in changed_services:
             continue
-        async for instance_id, record in cooperatively(view.records.items()):
-            if (lists_all or record.suspect) and (service, instance_id) not in latest:
+        async for instance_id, instance in cooperatively(view.instances.items()):
+            if (lists_all or instance.is_suspect) and (service, instance_id) not in latest:
                 entries.append(DeltaEntry(service, instance_id, "MODIFIED"))
     return entries
 
@@ -64,5 +64,5 @@ async def recent_changes(
 def all_as_added(views: dict[ServiceName, ApplicationView]) -> Iterator[DeltaEntry]:
     """Yield every instance as added. Use this if the history is too short for a delta."""
     for service, view in views.items():
-        for instance_id in view.infos:
+        for instance_id in view.instances:
             yield DeltaEntry(service, instance_id, "ADDED")

@@ -16,9 +16,8 @@ from waypost._compat.nacos.cache_budget import CacheBudget
 from waypost._compat.nacos.host_snapshot import (
     HostSnapshot,
     ServiceRows,
-    encode_candidates,
+    encode_hosts,
     estimate_size,
-    read_candidates,
 )
 from waypost._compat.nacos.names import NacosName, read_name, read_part
 from waypost._compat.nacos.payloads import ServiceQueryRequest, payload_of, success
@@ -276,15 +275,13 @@ class HostList:
         rules = (catalog.routing(service) for service in self.services)
         rule = next(filter(None, rules), None)  # Use the first service that has a rule.
 
-        candidates = yield from read_candidates(self._read_rows(), self._snapshot)
-        encodings = yield from encode_candidates(self.name, candidates, rule, self._snapshot)
+        hosts = yield from encode_hosts(self.name, self._read_rows(), rule)
 
         if self._snapshot.catalog_revision > catalog_revision:
             # A reader has stored a newer snapshot between two steps, for example because the
             # service has become small enough to encode at once.
             return
 
-        hosts = [host for host in encodings.values() if host]
         if hosts != self._snapshot.hosts:
             self._push_id = next(push_ids)
             self._timestamp_ms += 1  # Two changes in one millisecond need different timestamps.
@@ -295,9 +292,7 @@ class HostList:
             service_revisions=service_revisions,
             rule=rule,
             hosts=hosts,
-            candidates=candidates,
-            encodings=encodings,
-            size_bytes=estimate_size(candidates, hosts),
+            size_bytes=estimate_size(hosts),
         )
         self.revision = revision
         self._report_size()

@@ -1,4 +1,4 @@
-"""Encode the instances of one Nacos service, which Nacos calls hosts, and reuse earlier encodings.
+"""Encode the instances of one Nacos service, which Nacos calls hosts.
 
 The catalog stores each instance as an encoded *row*. A row becomes a host in three steps:
 
@@ -6,6 +6,8 @@ The catalog stores each instance as an encoded *row*. A row becomes a host in th
 2. The service's routing rule gives each candidate an ``Offer``, which says whether the host is
    listed and with which weight.
 3. The row and its offer are encoded as an ``EncodedHost``.
+
+The results of steps 1 and 3 are kept in the shared cache, ``registry.reads.encodings``.
 
 The functions here are generators (``Steps``), which yield whenever other tasks may run.
 """
@@ -16,18 +18,16 @@ import msgspec
 
 from waypost._compat.nacos.encoded_host import EncodedHost, encode_host
 from waypost._compat.nacos.names import NacosName
-from waypost._protocol.routing.offers import Candidate, candidate_of
+from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, unpack
+from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps, batches
 from waypost.model import Role
 
-_ROW_BYTES = 500
-"""The estimated memory overhead of a row's Python objects, without the contents of strings."""
-
-_EncodingKey = tuple[Row, Role, bool, float | None, bool, int | None]
-"""Everything that affects a host's encoding: its row, and five fields of its offer."""
+_HOST_BYTES = 300
+"""The estimated memory overhead of a host's Python objects, without its JSON."""
 
 
 class ServiceRows(NamedTuple):
@@ -47,55 +47,62 @@ class HostSnapshot(msgspec.Struct):
     """The revision of each Waypost service from which the rows were read."""
     rule: RoutingRule | None = None
     hosts: list[EncodedHost] | None = None
-    candidates: dict[Row, Candidate] = {}
-    encodings: dict[_EncodingKey, EncodedHost | None] = {}
-    """The encoding of each row, or None if the host is never sent to clients."""
     size_bytes: int = 0
     """The estimated memory use."""
 
 
-def read_candidates(source: ServiceRows, previous: HostSnapshot) -> Steps[dict[Row, Candidate]]:
-    """Return the candidate of each row that belongs to the wanted service. Decode only new rows."""
+def encode_hosts(
+    name: NacosName, source: ServiceRows, rule: RoutingRule | None
+) -> Steps[list[EncodedHost]]:
+    """Apply the routing rule to the rows of the wanted service, and encode their hosts."""
+    cache = encodings()
     candidates: dict[Row, Candidate] = {}
     for batch in batches(source.rows):
         for row in batch:
-            if known := previous.candidates.get(row):
-                candidates[row] = known
-                continue
-            record = unpack(row)
-            if source.wanted.includes(record.instance):
-                candidates[row] = candidate_of(record)
+            if candidate := cache.call(_candidate_in, source.wanted, row):
+                candidates[row] = candidate
         yield
-    return candidates
 
-
-def encode_candidates(
-    name: NacosName,
-    candidates: dict[Row, Candidate],
-    rule: RoutingRule | None,
-    previous: HostSnapshot,
-) -> Steps[dict[_EncodingKey, EncodedHost | None]]:
-    """Apply the routing rule, and encode the hosts whose row or offer has changed."""
     offers = yield from offers_for(rule, list(candidates.values()))
     remaining_offers = offers.rounded(candidates.values())  # Each batch consumes its part.
 
-    encodings: dict[_EncodingKey, EncodedHost | None] = {}
+    hosts: list[EncodedHost] = []
     for batch in batches(candidates):
         for row, offer in zip(batch, remaining_offers, strict=False):
-            key = (
+            # No host shows the fraction, which changes whenever an instance comes or goes.
+            if host := cache.call(
+                _encode_row,
+                name,
                 row,
                 offer.role,
                 offer.is_listed,
                 offer.weight,
                 offer.must_state_weight,
                 offer.scaled_weight,
-            )
-            encodings[key] = previous.encodings.get(key) or encode_host(name, unpack(row), offer)
+            ):
+                hosts.append(host)
         yield
-    return encodings
+    return hosts
 
 
-def estimate_size(candidates: dict[Row, Candidate], hosts: list[EncodedHost]) -> int:
+def _candidate_in(wanted: NacosName, row: Row) -> Candidate | None:
+    record = unpack(row)
+    return candidate_of(record) if wanted.includes(record.instance) else None
+
+
+def _encode_row(
+    name: NacosName,
+    row: Row,
+    role: Role,
+    is_listed: bool,
+    weight: float | None,
+    must_state_weight: bool,
+    scaled_weight: int | None,
+) -> EncodedHost | None:
+    offer = Offer(role, is_listed, 0.0, weight, must_state_weight, scaled_weight)
+    return encode_host(name, unpack(row), offer)
+
+
+def estimate_size(hosts: list[EncodedHost]) -> int:
     """Return the approximate memory use of a snapshot, in bytes."""
-    rows_bytes = sum(map(len, candidates)) + _ROW_BYTES * len(candidates)
-    return rows_bytes + sum(len(host.json) for host in hosts)
+    return _HOST_BYTES * len(hosts) + sum(len(host.json) for host in hosts)

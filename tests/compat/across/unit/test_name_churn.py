@@ -1,6 +1,7 @@
 """A node keeps nothing for the services, keys, sessions and clients that are gone."""
 
 import asyncio
+from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -16,7 +17,7 @@ from waypost._server.api.dns import reply_cache
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
 from waypost._server.registry import observers
-from waypost._server.registry.reads import shared
+from waypost._server.registry.reads import encodings, shared
 from waypost._server.registry.sessions.reconciler import API_RESPONSE_NS
 from waypost.model import Instance
 from waypost.testing._controller import FakeClock
@@ -24,6 +25,10 @@ from waypost.testing._controller import FakeClock
 pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos", "xds")]
 
 LEAK_MIN = ROUNDS // 2
+
+
+def retained(server: LocalServer) -> Counter[str]:
+    return sizes((server, encodings.encodings()))
 
 
 async def churn(server: LocalServer, clock: FakeClock, prefix: str) -> None:
@@ -53,6 +58,7 @@ def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
         (observers, "_SPARE_NAMES", 0),
         (reply_cache, "CACHE_S", 0),
         (shared, "RETAINED_S", 0),
+        (encodings, "RETAINED_S", 0),
         (cache_budget, "SWEEP_MS", 0),
     ]:
         monkeypatch.setattr(module, name, value)
@@ -63,11 +69,11 @@ async def test_no_table_grows_while_names_churn() -> None:
     clock = FakeClock()
     async with running_server(clock=clock, dns_port=0) as server:
         await churn(server, clock, "a")
-        before = sizes(server)
+        before = retained(server)
         await churn(server, clock, "b")
 
         def grown() -> dict[str, int]:
-            return {path: n for path, n in (sizes(server) - before).items() if n >= LEAK_MIN}
+            return {path: n for path, n in (retained(server) - before).items() if n >= LEAK_MIN}
 
         # The node may still be closing the last round's streams.
         await wait_until(lambda: not grown(), lambda: f"these tables have shrunk: {grown()}")
@@ -108,10 +114,10 @@ async def test_removal_frees_the_caches_without_another_request() -> None:
         def grown() -> dict[str, int]:
             clock.move(observers.TRIM_NS)
             server.node.tick()
-            return {path: n for path, n in (sizes(server) - before).items() if n >= LEAK_MIN}
+            return {path: n for path, n in (retained(server) - before).items() if n >= LEAK_MIN}
 
         await read_and_remove(["first"])
-        before = sizes(server)
+        before = retained(server)
         await read_and_remove(names)
 
         await wait_until(lambda: not grown(), lambda: f"these tables have shrunk: {grown()}")

@@ -271,7 +271,10 @@ async def test_response_cache_is_bounded_and_loses_no_push(nacos: NacosHarness):
     await nacos.server.register("orders", "a", meta={f"k{n}": "v" * 500 for n in range(60)})
     first, greedy = await nacos.connect(), await nacos.connect()
     await first.subscribe("orders")
-    with patch("waypost._compat.nacos.cache_budget.CACHE_BYTES_MAX", 300_000):
+    with (
+        patch("waypost._compat.nacos.cache_budget.CACHE_BYTES_MAX", 300_000),
+        patch("waypost._server.registry.reads.encodings.BYTES_MAX", 300_000),
+    ):
         tracemalloc.start()
         try:
             for name in map("".join, itertools.product("oO", "rR", "dD", "eE", "rR", "sS")):

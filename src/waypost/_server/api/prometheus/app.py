@@ -19,6 +19,7 @@ from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.prometheus.targets import group_of
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.namespaces import is_listed, service_in
+from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.model import HEALTHS, HealthFilter, Query, validate_query
@@ -27,7 +28,9 @@ PATH: Final = "/prometheus/sd"
 PARAMETERS: Final = ("service", "tag", "zone", "version", "meta.*", "health", "site")
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("any", "resolvable", *HEALTHS)
 
-_encode = msgspec.json.Encoder().encode
+
+def _encode_group(row: Row, namespace: str) -> bytes:
+    return msgspec.json.encode(group_of(unpack(row), namespace))
 
 
 class PrometheusApi(HttpApi[Route[Handler]]):
@@ -73,5 +76,6 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         rows: list[Row] = []
         async for name in cooperatively(names):
             rows += await reads.select_rows(name, query)
-        groups = (_encode(group_of(unpack(row), request.namespace)) for row in rows)
+        cache = encodings()
+        groups = (cache.call(_encode_group, row, request.namespace) for row in rows)
         return ChunkedResponse(await json_array(groups), b"application/json")

@@ -19,12 +19,14 @@ import msgspec
 from waypost._net.host_port import join_host_port
 from waypost._protocol.calls.destinations import destination_of
 from waypost._protocol.native.wire import Resolve
+from waypost._protocol.routing.offers import Candidate, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.schemes import scheme_of
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.rest.call import Call
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.registry.reads.offers import offers_of
+from waypost._server.registry.reads.encodings import encodings
+from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
@@ -85,13 +87,26 @@ async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> lis
 
 async def _weights_by_url(rows: list[Row], rule: RoutingRule | None) -> dict[str, int]:
     """Return the weights of the instances that receive calls, in the same order on every node."""
-    offers = await in_slices(offers_of(rule, rows))
+    cache = encodings()
+    urls = list[str]()
+    candidates = list[Candidate]()
+    async for row in cooperatively(rows):
+        url, candidate = cache.call(_server_of, row)
+        urls.append(url)
+        candidates.append(candidate)
+
+    offers = await in_slices(offers_for(rule, candidates))
     weights = Counter[str]()
-    async for record in cooperatively(map(unpack, rows)):
-        offer = offers.of(record)
+    async for url, candidate in cooperatively(zip(urls, candidates, strict=True)):
+        offer = offers[candidate]
         if offer.role == "serving":
-            weights[_url_of(record.instance)] += offer.exact_weight
+            weights[url] += offer.exact_weight
     return weights
+
+
+def _server_of(row: Row) -> tuple[str, Candidate]:
+    record = unpack(row)
+    return _url_of(record.instance), candidate_of(record)
 
 
 def _url_of(instance: Instance) -> str:
