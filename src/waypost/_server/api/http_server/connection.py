@@ -362,7 +362,6 @@ class HttpConnection(asyncio.Protocol):
             return
 
         self._is_processing = True
-        self.output.is_batching = True
         try:
             while self._requests and not self.output.is_full and not self._input.is_discarding:
                 request = self._requests[0]
@@ -374,7 +373,6 @@ class HttpConnection(asyncio.Protocol):
                 self._process(request)
         finally:
             self._is_processing = False
-            self.output.is_batching = False
 
         if self._requests:
             self._count_toward_principal()  # The first request has to wait for something.

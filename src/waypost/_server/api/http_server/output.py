@@ -17,7 +17,8 @@ class Output:
 
     Data normally goes straight to the transport. With TLS, small responses from the same iteration
     of the event loop first wait in an outbox, because encrypting and sending them one right after
-    another saves about a fifth of their CPU time.
+    another saves about a fifth of their CPU time. That applies to cached reads, and to the writes
+    that one log entry has committed.
 
     If the client reads too slowly, the transport's write buffer fills up. Its contents then count
     toward the client's limit on unread data, until the buffer has drained.
@@ -25,7 +26,7 @@ class Output:
 
     __slots__ = (
         "_client_info", "_drained", "_is_tls", "_on_full", "_outbox", "_scheduler", "_transport",
-        "_unread_body", "is_batching", "is_full",
+        "_unread_body", "is_full",
     )  # fmt: skip
 
     def __init__(self, on_full: Callable[[], None], *, is_tls: bool) -> None:
@@ -36,8 +37,6 @@ class Output:
         self._transport: asyncio.Transport | None = None
         self._client_info: ClientInfo
 
-        self.is_batching = False
-        """True while the connection starts requests, whose responses may wait in the outbox."""
         self._outbox = b""
 
         self.is_full = False
@@ -64,7 +63,7 @@ class Output:
         """Send data, or add it to the outbox."""
         if self._outbox:
             self._outbox += b"".join(parts)
-        elif self.is_batching and self._is_tls:
+        elif self._is_tls:
             self._outbox = b"".join(parts)
             self._scheduler.call_together(self.flush)
         else:
