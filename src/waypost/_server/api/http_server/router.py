@@ -6,6 +6,7 @@ regular expression, for example to match several segments or an empty string.
 
 import re
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Final, Generic, TypeVar
 
@@ -32,12 +33,15 @@ _Route = TypeVar("_Route", bound=AnyRoute)
 class PathRoutes(Generic[_Route]):
     """The routes that share one path, keyed by method."""
 
-    __slots__ = ("methods", "names", "path")
+    __slots__ = ("ending", "methods", "names", "path")
 
     def __init__(self, path: str) -> None:
         self.path = path
         self.methods: dict[str, _Route] = {}
         self.names: list[str] = _PARAMETER.findall(path)
+        _, _, last_segment = path.rpartition("/")
+        self.ending = None if "{" in last_segment else last_segment
+        """The last segment of every path that matches, or None if that segment has a parameter."""
 
     def pattern(self, patterns: Mapping[str, str]) -> str:
         """Return the regular expression for the path, with one group for each parameter."""
@@ -51,6 +55,25 @@ class PathRoutes(Generic[_Route]):
             else:
                 expression += re.escape(part)
         return expression
+
+
+class _Matcher(Generic[_Route]):
+    """Tries paths with parameters in order, with one regular expression."""
+
+    def __init__(self, resources: list[PathRoutes[_Route]], patterns: Mapping[str, str]) -> None:
+        self._source = "|".join(resource.pattern(patterns) for resource in resources)
+        self.by_last_group: dict[int, tuple[PathRoutes[_Route], list[tuple[str, int]]]] = {}
+        """Each path's routes and the group of each parameter, by the last of those groups."""
+        last_group = 0
+        for resource in resources:
+            groups = [(name, group) for group, name in enumerate(resource.names, last_group + 1)]
+            last_group += len(groups)
+            self.by_last_group[last_group] = resource, groups
+
+    @cached_property
+    def expression(self) -> re.Pattern[str]:
+        """The expression, which is compiled on first use to keep the start of a node fast."""
+        return re.compile(self._source, re.DOTALL)
 
 
 class Router(Generic[_Route]):
@@ -80,17 +103,14 @@ class Router(Generic[_Route]):
         # The longest literal prefix comes first.
         with_parameters.sort(key=lambda resource: -resource.path.index("{"))
 
-        # One expression tries all paths. The last group that matched identifies the path.
-        expression = "|".join(resource.pattern(patterns) for resource in with_parameters)
-        self._match = re.compile(expression, re.DOTALL).fullmatch
-
-        self._by_last_group: dict[int | None, tuple[PathRoutes[_Route], int]] = {}
-        """The routes of each path with parameters, and the number of groups before its own."""
-        groups_before = 0
-        for resource in with_parameters:
-            last_group = groups_before + len(resource.names)
-            self._by_last_group[last_group] = resource, groups_before
-            groups_before = last_group
+        # Trying every path is slow, and a request's last segment rules out most of them.
+        self._by_ending = {
+            ending: _Matcher(
+                [resource for resource in with_parameters if resource.ending in (ending, None)],
+                patterns,
+            )
+            for ending in {None, *(resource.ending for resource in with_parameters)}
+        }
 
     def find(self, path: str) -> tuple[PathRoutes[_Route], dict[str, str]] | None:
         """Return the routes that match a path and the path parameters, or None if none match."""
@@ -98,12 +118,15 @@ class Router(Generic[_Route]):
         if resource is not None:
             return resource, {}
 
-        match = self._match(path)
+        matcher = self._by_ending.get(path.rpartition("/")[2]) or self._by_ending[None]
+        match = matcher.expression.fullmatch(path)
         if match is None or match.lastindex is None:
             return None
-        resource, groups_before = self._by_last_group[match.lastindex]
-        values = match.groups()[groups_before:]
-        return resource, dict(zip(resource.names, values))  # noqa: B905
+        resource, groups = matcher.by_last_group[match.lastindex]
+        parameters: dict[str, str] = {}
+        for name, group in groups:  # In Python 3.11, a comprehension would cost a call.
+            parameters[name] = match[group]
+        return resource, parameters
 
 
 def with_heads(routes: Iterable[_Route]) -> list[_Route]:
