@@ -176,6 +176,24 @@ def test_rotation_keeps_the_newest_lines_searchable_by_time(
     assert len(os.listdir(tmp_path / audit_log.FOLDER)) == 3
 
 
+def test_directory_is_listed_again_only_when_the_newest_file_is_gone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = tmp_path / "audit"
+    files = line_files.LineFiles(folder)
+    files.append([b"1\n"])
+    with monkeypatch.context() as patch:
+        patch.delattr(Path, "glob")
+        files.append([b"2\n", b"3\n"])
+
+    moved = folder.rename(tmp_path / "moved")
+    files.append([b"4\n"])
+
+    assert [path.read_bytes() for path in moved.iterdir()] == [b"1\n2\n3\n"]
+    assert [path.read_bytes() for path in folder.iterdir()] == [b"4\n"]
+    assert files.failure == ""
+
+
 def test_denials_are_merged_per_identity_and_minute(tmp_path: Path) -> None:
     now_ms = [WALL_MS]
     with contextlib.closing(AuditTrail(str(tmp_path), lambda: now_ms[0])) as trail:

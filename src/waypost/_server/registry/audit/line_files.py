@@ -65,6 +65,8 @@ class LineFiles:
         self.failure = ""
         """The reason why the latest append failed, or "" if it succeeded."""
         self._gaps_line = gaps_line
+        self._newest = ""
+        """The path of the file that was last appended to, or "" if it must be looked up."""
         self.last_revision_at_start = self._repair()
         """The revision of the last intact line when the directory was opened, or 0."""
 
@@ -89,20 +91,42 @@ class LineFiles:
         """Append lines. Disk errors are only recorded, because they must not stop the node."""
         try:
             while chunks:
-                flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
-                with os.fdopen(os.open(self._file_with_room(), flags, 0o600), "ab") as file:
-                    room = FILE_BYTES_MAX - file.tell()
-                    end_offsets = list(accumulate(map(len, chunks)))
-                    # Write the chunks that fit and one more, so that the file becomes full and
-                    # the next iteration starts a new one.
-                    count = bisect(end_offsets, room) + 1
-                    file.write(b"".join(chunks[:count]))
-                chunks = chunks[count:]
+                chunks = self._fill_newest(chunks)
             self.failure = ""
         except OSError as error:
+            self._newest = ""
             if not self.failure:
                 log.error("Some audit lines could not be written: %s", error)
             self.failure = str(error)
+
+    def _fill_newest(self, chunks: list[bytes]) -> list[bytes]:
+        """Append chunks until the newest file is full, and return the others.
+
+        This makes few system calls, because after each one the thread competes with the event loop
+        for the interpreter's lock.
+        """
+        descriptor = self._open_newest()
+        try:
+            room = FILE_BYTES_MAX - os.lseek(descriptor, 0, os.SEEK_END)
+            # Write the chunks that fit and one more, so that the file becomes full.
+            count = bisect(list(accumulate(map(len, chunks))), room) + 1
+            data = memoryview(b"".join(chunks[:count]))
+            if len(data) > room:
+                self._newest = ""
+            while data:
+                data = data[os.write(descriptor, data) :]
+        finally:
+            os.close(descriptor)
+        return chunks[count:]
+
+    def _open_newest(self) -> int:
+        """Open the file to append to. It is not kept open, because an operator may move it away."""
+        flags = os.O_WRONLY | os.O_APPEND
+        if self._newest:
+            with contextlib.suppress(FileNotFoundError):
+                return os.open(self._newest, flags)
+        self._newest = str(self._file_with_room())
+        return os.open(self._newest, flags | os.O_CREAT, 0o600)
 
     def _file_with_room(self) -> Path:
         """Return the file to append to. If a new one is needed, first merge the excess files."""
