@@ -196,9 +196,10 @@ class DiskThread:
 
     def _wait_for_work(self) -> _Work:
         """Wait for at most the current phase's timeout, and take all queued items."""
-        items: list[Write | _Job | None] = []
-        with contextlib.suppress(Empty):
-            items.append(self._queue.get(timeout=_TIMEOUT_S[self._phase]))
+        try:
+            items = [self._queue.get(timeout=_TIMEOUT_S[self._phase])]
+        except Empty:
+            items = []
         # Set the flag before reading ``_applied`` (see ``note_applied``). A write may be further
         # back in the queue, but a flag that is wrongly True only causes an extra wake-up.
         was_woken_by_write = bool(items) and isinstance(items[0], Write)
@@ -208,9 +209,8 @@ class DiskThread:
         # the items or on the disk. Otherwise, the disk could still have an older entry at that
         # index, which a queued write is about to replace, and that entry would count as committed.
         applied = self._applied
-        with contextlib.suppress(Empty):
-            while True:
-                items.append(self._queue.get_nowait())
+        while not self._queue.empty():  # No other thread takes items.
+            items.append(self._queue.get_nowait())
 
         writes: list[Write] = []
         jobs: list[_Job] = []

@@ -69,8 +69,7 @@ class Observers:
                 self.responses.replace(self._catalog)
             if not guard(self.roles.applied, applied.entry):
                 self.roles.replace(self._catalog)
-            for listener in self.on_services_changed:
-                self._notify(listener, applied.changed)
+            self._notify(self.on_services_changed, applied.changed)
             if not guard(self.watches.publish, applied.entry, applied.rerouted):
                 self.watches.suspend_all()
 
@@ -81,16 +80,17 @@ class Observers:
         if applied.touched is not None and not guard(self.key_waits.publish, applied.touched):
             guard(self.key_waits.wake_all)
 
-    def _notify(self, listener: _Listener, names: Collection[ServiceName]) -> None:
-        if not self._guard(listener, names):
-            self._missed.setdefault(listener, set()).update(names)
+    def _notify(self, listeners: list[_Listener], names: Collection[ServiceName]) -> None:
+        for listener in listeners:
+            if not self._guard(listener, names):
+                self._missed.setdefault(listener, set()).update(names)
 
     def restored(self, before: Catalog, catalog: Catalog) -> None:
         """Switch to a catalog from a snapshot, and bring all watchers up to date."""
         self._catalog = catalog
         names = {*before.services.by_name, *catalog.services.by_name}
-        for listener in self.on_services_changed:
-            self._notify(listener, {*names, *before.routing_rules, *catalog.routing_rules})
+        names.update(before.routing_rules, catalog.routing_rules)
+        self._notify(self.on_services_changed, names)
 
         self.responses.replace(catalog)
         self.roles.replace(catalog)
@@ -107,7 +107,7 @@ class Observers:
             missed = self._missed
             self._missed = {}
             for listener, names in missed.items():
-                self._notify(listener, names)
+                self._notify([listener], names)
             self.watches.repair()
 
         if now_ns - self._trimmed_ns >= TRIM_NS:

@@ -199,7 +199,7 @@ class WriteQueue:
             return
 
         if self.can_append:
-            is_due = not log.is_busy and self._replica.has_open_batch
+            is_due = self._replica.has_open_batch and not log.is_busy
         else:
             is_due = self.forwarding.has_open
         if is_due:
