@@ -20,6 +20,16 @@ _NO_LINGER: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 """The value of ``SO_LINGER`` (on, for 0 seconds) with which closing a socket sends a reset."""
 
 
+def keep_freed_buffers() -> None:
+    """Let the allocator reuse the memory of large reads, which saves much CPU time with glibc.
+
+    glibc returns free memory to the kernel once it exceeds twice the largest block that was ever
+    freed (see ``M_MMAP_THRESHOLD`` in mallopt(3)). A read and its copies exceed that, so each read
+    would fault in new pages. Freeing one larger block raises the limit to 2 MiB for each thread.
+    """
+    bytes(1 << 20)
+
+
 class Connections(set["Connection"]):
     """The open connections of one listener, and those that it has opened for its requests."""
 
@@ -159,8 +169,10 @@ class Connection(asyncio.Protocol, ABC):
         """Close the sending side, if the transport can."""
         self.write()
         if not self.transport.is_closing() and self.transport.can_write_eof():
-            with suppress(*SOCKET_ERRORS):  # The peer has reset the connection.
+            try:  # noqa: SIM105 (``suppress`` is slower)
                 self.transport.write_eof()
+            except SOCKET_ERRORS:
+                pass  # The peer has reset the connection.
 
     def reset(self) -> None:
         """Close the connection so that the peer sees an error instead of a normal end."""
@@ -206,11 +218,17 @@ class Connection(asyncio.Protocol, ABC):
     def was_reset(self) -> bool:
         """Return True if the end of the input is a reset. Only the first call can detect that.
 
-        uvloop 0.21 reports a normal end if it finds data and a reset in the same poll.
+        Call this method only after the end of the input. uvloop 0.21 reports a normal end if it
+        finds data and a reset in the same poll.
         """
-        if sock := self._plain_socket():  # TLS announces a normal end itself.
-            with suppress(*SOCKET_ERRORS):
-                return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET)
+        sock = self._plain_socket()  # TLS announces a normal end itself.
+        if sock and os.name == "posix":
+            try:
+                # No input is left, so this can only raise the pending error. Asking for SO_ERROR
+                # would make uvloop build a socket object.
+                os.read(sock.fileno(), 1)
+            except SOCKET_ERRORS as error:
+                return isinstance(error, ConnectionResetError)
         return False
 
     def has_hung_up(self) -> bool:

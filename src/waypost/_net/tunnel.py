@@ -91,9 +91,13 @@ class Tunnel:
 
     def start_unobserved(self) -> None:
         """Start to copy without calls of ``observe`` for the data."""
+        self.stop_observing_data()
+        self.start()
+
+    def stop_observing_data(self) -> None:
+        """Let each end write its further data directly. ``observe`` still sees how they end."""
         self._client.sink = self._server
         self._server.sink = self._client
-        self.start()
 
     def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
         """Look at the new input and the state of both ends, before they are passed on."""
@@ -109,10 +113,11 @@ class Tunnel:
         """Write the input of each end to the other end, and then pass on how it has ended."""
         self.observe(self._client, self._server)
         for source, sink in (self._client, self._server), (self._server, self._client):
-            data = source.input
-            source.input = b""
-            sink.write(data)
-            source.set_reading(not sink.is_full)
+            if data := source.input:
+                source.input = b""
+                sink.write(data)
+            if source.is_reading == sink.is_full:
+                source.set_reading(not sink.is_full)
 
             if sink.transport.is_closing():
                 continue

@@ -12,6 +12,7 @@ from typing import Final, Self
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._lifecycle.settings import DRAIN_S, LOOK_S, STREAM_S
+from waypost._net.connection import keep_freed_buffers
 from waypost._net.event_loop import new_event_loop
 from waypost._os.open_files import raise_files_max
 from waypost._proxy.loop_errors import LoopErrors
@@ -58,6 +59,7 @@ class Proxy:
 
     def __enter__(self) -> Self:
         raise_files_max()
+        keep_freed_buffers()
         self._thread.start()
         return self
 

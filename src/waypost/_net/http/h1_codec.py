@@ -64,10 +64,11 @@ def encode_response(response: Response, framing: Framing = "none", option: bytes
 
 def encode_chunk(part: Part[Head]) -> bytes:
     """Return the data of a part in the chunked coding. A last part also ends the body."""
-    chunk = b"%x\r\n%s\r\n" % (len(part.data), part.data) if part.data else b""
+    lines = [b"%x" % len(part.data), part.data] if part.data else []
     if part.is_last:
-        chunk += b"\r\n".join((b"0", *map(join_header, part.trailers), b"\r\n"))
-    return chunk
+        lines += b"0", *map(join_header, part.trailers), b""
+    lines.append(b"")
+    return b"\r\n".join(lines)  # This copies the data only once.
 
 
 def has_no_body(method: bytes, status: int) -> bool:

@@ -41,6 +41,9 @@ class PartCollector(Generic[_H]):
         self._head: _H | None = None
         """The head of the current message, until it is put into a part."""
         self._chunks: list[bytes] = []
+        """The data since the latest part. The list is never replaced, because of ``on_body``."""
+        self.on_body = self._chunks.append
+        """llhttp calls this for each chunk, so a method in Python would slow down small chunks."""
         self._parts: list[Part[_H]] = []
         self._bytes_since_part = 0
         """The total size of the reads since the latest one that produced a part."""
@@ -99,16 +102,14 @@ class PartCollector(Generic[_H]):
 
         self._head = head
         self.is_in_body = True
+        if self._chunks:  # The body of a message that was rejected, or that may not have one.
+            self._chunks.clear()
 
         # The head now owns the collected headers. Start again, to collect the trailers.
         self.headers = []
         self.by_name = {}
         self.per_hop = {}
         self.field_count = 0
-
-    def on_body(self, data: bytes) -> None:
-        if self.is_in_body:
-            self._chunks.append(data)
 
     def on_message_complete(self) -> None:
         if self.is_in_body:
@@ -119,17 +120,19 @@ class PartCollector(Generic[_H]):
             is_last = True
             self._parts.append(Part(self._head, b"".join(self._chunks), is_last, trailers))
             self._head = None
-            self._chunks = []
+            self._chunks.clear()
             self.is_in_body = False
 
     def end_part(self) -> None:
         """Make a part of the head and the data of a message that continues."""
         self._parts.append(Part(self._head, b"".join(self._chunks)))
         self._head = None
-        self._chunks = []
+        self._chunks.clear()
 
     def take_parts(self, size: int) -> list[Part[_H]]:
         """Return the parts from a read of this many bytes."""
+        if self._chunks and not self.is_in_body:
+            self._chunks.clear()
         if self._head is not None or self._chunks:
             self.end_part()
         parts = self._parts

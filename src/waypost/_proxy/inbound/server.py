@@ -24,7 +24,7 @@ from waypost._calls import access_log
 from waypost._calls.instance_pools import SWEEP_S
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._lifecycle.settings import LOOK_S
-from waypost._net.connection import Connection
+from waypost._net.connection import Connection, keep_freed_buffers
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._protocol.access import mutual_tls
 from waypost._proxy.inbound.admission import Authorizer
@@ -79,6 +79,7 @@ class InboundProxy:
 
     async def listen(self, listener: socket.socket, program: Program) -> None:
         """Accept the connections of a socket, which this object closes."""
+        keep_freed_buffers()
         accept = partial(InboundCaller, self._entrance, program)
         loop = asyncio.get_running_loop()
         self._entrance.program = program

@@ -9,7 +9,6 @@ from waypost._proxy.errors import ProxyError
 from waypost._proxy.forward import Forwarder
 from waypost._proxy.outbound.grpc_call import GrpcCall
 from waypost._proxy.outbound.health_watch import WATCH, watch_health
-from waypost._proxy.outbound.hosts import Hosts
 from waypost._proxy.outbound.http_call import HttpCall
 from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.port import LocalPort
@@ -31,7 +30,7 @@ class HttpHandler:
         self._local = local
         self._pools = pools
         self.warn = port.warn
-        self._hosts = Hosts(port.upstream.host, local, port.allowed_hosts)
+        self._hosts = port.hosts_at(local)
 
     def start(self, forwarder: Forwarder) -> None:
         """Check a request's ``Host`` and ``Origin``, find the service, and start the call.

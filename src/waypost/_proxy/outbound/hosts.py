@@ -38,10 +38,10 @@ _GATEWAY_HEADERS: Final = frozenset(
 
 
 class Hosts:
-    """The names that the requests on one connection may use."""
+    """The names that the requests to one local address may use."""
 
     def __init__(self, service: str, local: tuple[str, int], allowed: Iterable[str]) -> None:
-        """Allow the host ``service``, the connection's ``local`` address and some glob patterns."""
+        """Allow the host ``service``, the ``local`` address and some glob patterns."""
         # The name without the suffix is allowed too, unless a dot could make it a public domain.
         short = service.removesuffix(".waypost")
         self._service_names = (service,) if "." in short else (service, short)

@@ -8,7 +8,7 @@ An *upstream* is a service that the proxy offers on a local port. The port finds
 import asyncio
 import ssl
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from time import monotonic
 from typing import Final
 from weakref import WeakSet
@@ -27,6 +27,7 @@ from waypost._proxy.errors import ProxyError
 from waypost._proxy.forward import Attempt
 from waypost._proxy.loop_errors import LOG_EVERY_S
 from waypost._proxy.outbound.dialer import Dialer
+from waypost._proxy.outbound.hosts import Hosts
 from waypost._proxy.outbound.http1_pool import Http1Pool
 from waypost._proxy.outbound.http2_pool import Http2Pool
 from waypost._proxy.outbound.own_pages import OwnPages
@@ -39,6 +40,8 @@ from waypost.errors import WaypostError
 
 log = SafeLogger("waypost.client")
 
+_LOCAL_ADDRESSES_MAX: Final = 16
+"""The number of cached ``Hosts``. A port on all interfaces has any number of local addresses."""
 _PEER_IS_GONE: Final = (
     "Resetting a connection for %s, because %s has been silent for %d s. If the network has long "
     "interruptions, set keep_connections for the service."
@@ -61,6 +64,10 @@ class LocalPort:
         # that refuses logins, because its connections end at once and it looks idle.
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
+        self.hosts_at = lru_cache(_LOCAL_ADDRESSES_MAX)(
+            partial(Hosts, upstream.host, allowed=allowed_hosts)
+        )
+        """Returns the allowed names for a local address, so that its connections share them."""
         self.visitor_errors = VisitorErrors(upstream.host)
         self.own_pages = OwnPages()
 

@@ -34,9 +34,10 @@ class ProxyCall(BalancedCall[_Response]):
         ``dial`` opens the connection. Its argument is the timeout in seconds.
         """
         limit_s = min(self.connect_s, self.limit_s)
-        timeout_s = limit_s if limit_s < inf else None
         try:
-            async with asyncio.timeout(timeout_s):
+            if limit_s == inf:
+                return await dial(limit_s)
+            async with asyncio.timeout(limit_s):
                 return await dial(limit_s)
         except OSError as error:
             raise connect_error(error, to) from error

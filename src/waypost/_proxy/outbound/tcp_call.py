@@ -232,6 +232,7 @@ class _TcpTunnel(CallTunnel):
         if server.input:
             self._awaits_first_response = False
             self._port.has_tcp_responses = True
+            self.stop_observing_data()
         elif self._awaits_first_response:
             if caller.input:
                 self._caller_sent_s = self._port.loop.time()

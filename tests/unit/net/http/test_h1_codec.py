@@ -117,6 +117,21 @@ def test_response_to_head_ends_with_its_head() -> None:
 
 
 @in_any_split
+def test_forbidden_body_is_not_part_of_the_next_response(size: int) -> None:
+    forbidden = response(b"200 OK", length(3)) + b"bad"
+    message = read(reader_for(b"HEAD", b"GET"), forbidden + OK, size)
+    assert (len(message.heads), message.body) == (2, b"ok")
+
+
+def test_chunks_of_one_read_are_one_part_that_waits_for_no_other() -> None:
+    reader = reader_for(b"GET")
+    reader.read(response(b"200 OK", CHUNKED))
+
+    assert reader.read(chunk(b"ab") * 100) == [Part(None, b"ab" * 100)]
+    assert reader.read(chunk(b"c")) == [Part(None, b"c")]
+
+
+@in_any_split
 def test_input_after_a_switch_is_the_body(size: int) -> None:
     (reader := ResponseReader()).expect(b"GET", offers_upgrade=True)
     message = read(reader, SWITCH + OK, size)
