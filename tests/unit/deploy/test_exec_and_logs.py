@@ -1,8 +1,12 @@
 """Tests for the program that ``exec`` and ``logs`` select, its unit and the owners of its lines."""
 
 import io
+import json
 import re
 import shutil
+from contextlib import ExitStack
+from pathlib import Path
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -12,7 +16,9 @@ from hypothesis import strategies as st
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import job, service, timer, worker
 from waypost._cli.machine_options import chosen_programs
+from waypost._deploy import systemd_host
 from waypost._deploy.connection import Connection, Lost
+from waypost._deploy.operate import journal
 from waypost._deploy.operate.channel import Channel, Heartbeat, LogLine, LogLines, LogQuery, Output
 from waypost._deploy.operate.inventory import (
     DeployedProgram,
@@ -201,6 +207,35 @@ def test_entries_that_span_reads_arrive_whole() -> None:
 
     assert [entry["MESSAGE"] for batch in batches for entry in batch] == texts
     assert len(batches) < 20
+
+
+JOURNALCTL_WITHOUT_PATTERNS = """#!/bin/sh
+case "$*" in
+*--grep*) echo Compiled without pattern matching support >&2; exit 1 ;;
+*--reverse*) exec /bin/cat "$0.reversed" ;;
+esac
+"""
+
+
+def test_last_matches_are_found_if_journalctl_cannot_search(
+    fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fleet.install("r1", worker("api"))
+    texts = [f"{'Error' if number % 2 else 'OK'} {number}" for number in range(5_000)]
+    entry = {"__REALTIME_TIMESTAMP": "1", "_SYSTEMD_UNIT": "shop-api@r1-1.service"}
+    entries = [json.dumps(entry | {"MESSAGE": text}) + "\n" for text in reversed(texts)]
+    (tmp_path / "journalctl.reversed").write_text("".join(entries))
+    (tmp_path / "journalctl").write_text(JOURNALCTL_WITHOUT_PATTERNS)
+    (tmp_path / "journalctl").chmod(0o755)
+    monkeypatch.setitem(systemd_host.ENVIRONMENT, "PATH", str(tmp_path))
+    query = LogQuery(Selection("", "api"), lines=1_000, pattern="Error")
+    monkeypatch.setattr(journal, "LineFilter", Mock(return_value=LineFilter(fleet.m1.root, query)))
+    channel = Mock()
+
+    journal._send_lines(channel, query, ExitStack())  # pyright: ignore[reportPrivateUsage]
+
+    *batches, _caught_up = (call.args[0] for call in channel.send.call_args_list)
+    assert [line.text for batch in batches for line in batch.lines] == texts[1::2][-1_000:]
 
 
 def passes_prefilter(pattern: str, message: bytes) -> bool:

@@ -231,9 +231,11 @@ def entries_in(output: IO[bytes]) -> _Batches:
 def _entries_of(process: "subprocess.Popen[bytes]") -> _Batches:
     assert process.stdout is not None
     assert process.stderr is not None
-    yield from entries_in(process.stdout)
+    # The reading thread closes the pipes, since another one may kill the process during a read.
+    with process.stdout, process.stderr:
+        yield from entries_in(process.stdout)
+        reason = " ".join(process.stderr.read().decode(errors="replace").split())
 
-    reason = " ".join(process.stderr.read().decode(errors="replace").split())
     code = process.wait()
     has_found_nothing = _NO_MATCH in reason or (code == 1 and not reason)  # The latter is --grep's.
     if code and not has_found_nothing:

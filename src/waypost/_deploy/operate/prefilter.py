@@ -37,7 +37,7 @@ def prefilter(*patterns: str) -> str | None:
 def _required(nodes: _Nodes, flags: int) -> _Texts:
     """Return texts of which each match contains one, or none. Longer texts rule out more lines."""
     candidates = filter(None, _candidates(nodes, flags))
-    return max(candidates, key=lambda texts: min(map(len, texts)), default=[])
+    return max(candidates, key=lambda texts: min(map(len, texts)), default=_Texts())
 
 
 def _candidates(nodes: _Nodes, flags: int) -> Iterator[_Texts]:
