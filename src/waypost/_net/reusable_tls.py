@@ -1,4 +1,4 @@
-"""A TLS connection between two proxies that carries one connection of a program after another.
+"""A TLS connection to an inbound proxy that carries one connection of a program after another.
 
 Each such connection is a *use*. The handshake begins the first one. Both sides then send frames,
 which start with a number of four bytes, in network order:
@@ -22,9 +22,11 @@ from waypost._net.connection import Connection, Connections
 from waypost._net.keepalive import prepare_close
 from waypost._net.tls import TCP_TRANSPORT, TlsTransport
 
-_HEADER: Final = struct.Struct("!I")
+HEADER: Final = struct.Struct("!I")
 _END = 0
 _BEGIN = 0xFFFFFFFF
+END_FRAME: Final = HEADER.pack(_END)
+BEGIN_FRAME: Final = HEADER.pack(_BEGIN)
 _END_S: Final = 2.0
 """How long a closed use waits for the peer's end. Most programs close as soon as they see ours."""
 
@@ -101,7 +103,7 @@ class ReusableTls(Connection):
 
     def reuse(self, protocol: asyncio.Protocol) -> None:
         """Begin another use of a spare, as the client."""
-        self._tls.write(_HEADER.pack(_BEGIN))
+        self._tls.write(BEGIN_FRAME)
         self.begin(protocol)
 
     def begin(self, protocol: asyncio.Protocol) -> None:
@@ -117,7 +119,7 @@ class ReusableTls(Connection):
         """End this side's direction of the current use, unless it has already ended."""
         if self._is_sending:
             self._is_sending = False
-            self._tls.write(_HEADER.pack(_END))
+            self._tls.write(END_FRAME)
             if not self._is_receiving:
                 self._finish()
 
@@ -147,7 +149,7 @@ class ReusableTls(Connection):
         use = self._use
         size = len(data) - 4  # The size of the payload, if the read is one header and its payload.
         is_at_start = self._is_receiving and not (self._missing or self._header)
-        if use and is_at_start and size > 0 and _HEADER.unpack_from(data)[0] == size:
+        if use and is_at_start and size > 0 and HEADER.unpack_from(data)[0] == size:
             use.protocol.data_received(data[4:])  # Most reads have exactly one frame.
         else:
             self._parse(self._header + data)
@@ -165,10 +167,10 @@ class ReusableTls(Connection):
                 self._missing -= len(chunk)
                 continue
 
-            if len(data) - start < _HEADER.size:
+            if len(data) - start < HEADER.size:
                 break
-            (number,) = _HEADER.unpack_from(data, start)
-            start += _HEADER.size
+            (number,) = HEADER.unpack_from(data, start)
+            start += HEADER.size
             if number not in (_END, _BEGIN):
                 self._missing = number
                 continue
@@ -296,7 +298,7 @@ class _Use(asyncio.Transport):
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
         if data and self._can_write and self._tls is not None:
-            self._tls.write(_HEADER.pack(len(data)) + data)
+            self._tls.write(HEADER.pack(len(data)) + data)
 
     def write_eof(self) -> None:
         self._can_write = False

@@ -7,7 +7,9 @@ from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from waypost._calls.mutual_tls import MutualTls
+from waypost.integrations.httpx._connections import with_spares
 from waypost.integrations.httpx._deferred_context import DeferredContext
+from waypost.integrations.httpx._internals import wrap_network_backend
 from waypost.simple._urls import origin_of
 
 if TYPE_CHECKING:
@@ -113,29 +115,40 @@ class HttpClients:
             return self._clients
 
 
-def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> "httpx2.HTTPTransport":
+def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> "httpx2.BaseTransport":
     """Create a transport that uses mutual TLS for the "http://" URLs of providers."""
     import httpx2
 
-    class Transport(httpx2.HTTPTransport):
+    idle_connections = _KEEP_ALIVE_CONNECTIONS if keep_alive else 0
+    limits = httpx2.Limits(max_keepalive_connections=idle_connections)
+    to_providers = httpx2.HTTPTransport(verify=context, limits=limits)
+    to_others = httpx2.HTTPTransport(verify=context, limits=limits)
+    consequence = "each connection with mutual TLS needs a handshake"
+    wrap_network_backend(httpx2, to_providers, partial(with_spares, context), consequence)
+
+    class Transport(httpx2.BaseTransport):
         """Adds TLS to a request for the provider, but not to a redirect to another server."""
 
         def handle_request(self, request: httpx2.Request) -> httpx2.Response:
             url = request.url
-            if request.extensions.get(PROVIDER_EXTENSION) == origin_of(str(url)):
-                # Name the port explicitly, or the new scheme would turn port 80 into 443.
-                request = httpx2.Request(
-                    request.method,
-                    url.copy_with(scheme="https", port=url.port or 80),
-                    headers=request.headers,
-                    stream=request.stream,
-                    extensions=request.extensions,
-                )
-            return super().handle_request(request)
+            if request.extensions.get(PROVIDER_EXTENSION) != origin_of(str(url)):
+                return to_others.handle_request(request)
 
-    idle_connections = _KEEP_ALIVE_CONNECTIONS if keep_alive else 0
-    limits = httpx2.Limits(max_keepalive_connections=idle_connections)
-    return Transport(verify=context, limits=limits)
+            # Name the port explicitly, or the new scheme would turn port 80 into 443.
+            secured = httpx2.Request(
+                request.method,
+                url.copy_with(scheme="https", port=url.port or 80),
+                headers=request.headers,
+                stream=request.stream,
+                extensions=request.extensions,
+            )
+            return to_providers.handle_request(secured)
+
+        def close(self) -> None:
+            to_providers.close()
+            to_others.close()
+
+    return Transport()
 
 
 def _clear_tls_name_of_redirect(request: "httpx2.Request") -> None:

@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.consumer.credential_cache import CredentialCache
+from waypost._client.consumer.spares import Spares
 from waypost._client.link.channel import Channel
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost._net.tls import mutual_context
@@ -81,6 +82,7 @@ class CertificateSource:
         error: The error of the latest request, or None if it has succeeded.
         is_settled: An event that is set once there is a certificate or an error.
         on_change: Callbacks that run after the certificate or the error's message has changed.
+        spares: The unused TLS connections that calls have opened with these certificates.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class CertificateSource:
         self.is_settled = asyncio.Event()
         self._wake = asyncio.Event()
         self.on_change: list[Callable[[], None]] = []
+        self.spares = Spares()
         self._requested_at = -inf
         """The Unix time of the latest request. Minus infinity makes the next request due."""
         if self.current is not None:
@@ -116,6 +119,7 @@ class CertificateSource:
 
     def close(self) -> None:
         self._task.cancel()
+        self.spares.close()
 
     async def _run(self) -> None:
         while True:

@@ -8,6 +8,7 @@ from waypost.model import Record, ServiceName
 
 if TYPE_CHECKING:
     from waypost._client.consumer.certificate import Certificate, CertificateSource
+    from waypost._client.consumer.spares import Spares
 
 
 class Reachable(NamedTuple):
@@ -35,6 +36,11 @@ class ServiceTls:
     def is_pending(self) -> bool:
         """Whether a certificate is needed, and the first request for it has not ended yet."""
         return self._source is not None and not self._source.is_settled.is_set()
+
+    @property
+    def spares(self) -> "Spares | None":
+        """The client's unused TLS connections, if any instance has needed a certificate."""
+        return None if self._source is None else self._source.spares
 
     async def wait_for_first_request(self) -> None:
         """Wait until the first request has ended with a certificate or an error."""

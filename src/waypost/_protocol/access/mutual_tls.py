@@ -38,7 +38,11 @@ SILENCE_S: Final = 1.0
 After that, it assumes a protocol in which the server sends first, and connects to the program.
 """
 SPARE_S: Final = 60.0
-"""How long a TLS connection between two proxies stays open while it is unused."""
+"""How long a TLS connection to an inbound proxy stays open while it is unused."""
+SPARES_MAX: Final = 128
+"""The spares of a client or a local port. That exceeds the concurrent calls of most programs."""
+REUSE_S: Final = 0.5
+"""How long a spare has for the status line. Most callers then still have time for a handshake."""
 NO_STAMP: Final = "0"
 """The stamp of an identity that the catalog does not store, and that therefore has no grant."""
 CHECK_CLOCKS: Final = (
@@ -50,7 +54,7 @@ CHECK_CLOCKS: Final = (
 HTTP1: Final = "http/1.1"
 HTTP2: Final = "h2"
 PROXIED: Final = "waypost"
-"""The caller is Waypost's outbound proxy, to which the inbound proxy first sends a status line."""
+"""The caller is an outbound proxy or a Python client that reuses TLS. It gets a status line."""
 
 # The first word of that status line. A reason follows ``DENIED`` and ``UNAVAILABLE``.
 ACCEPTED: Final = b"200"

@@ -17,17 +17,21 @@ from typing import Final, Generic, TypeVar
 from waypost._net.connection import Connection, Connections
 from waypost._net.reusable_tls import ReusableTls
 from waypost._net.tls import TlsTransport
-from waypost._protocol.access.mutual_tls import ACCEPTED, DENIED, PROXIED, SILENCE_S, SPARE_S
+from waypost._protocol.access.mutual_tls import (
+    ACCEPTED,
+    DENIED,
+    PROXIED,
+    REUSE_S,
+    SILENCE_S,
+    SPARE_S,
+    SPARES_MAX,
+)
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError
 
 _C = TypeVar("_C", bound=Connection)
 _STATUS_BYTES_MAX: Final = 2_048
 """The length of an inbound proxy's status line, which fits a reason with the longest names."""
-SPARES_MAX: Final = 128
-"""The number of spares of a local port, which exceeds the concurrent calls of most programs."""
-_REUSE_S: Final = 0.5
-"""How long a spare has for the status line. Most callers then still have time for a handshake."""
 _LATE_HELLOS_MAX: Final = 2
 """How often a failed handshake is repeated, if its first message (the hello) may have been late."""
 
@@ -63,7 +67,7 @@ class Dialer:
         """
         new_connection = partial(make, self._connections)
         if to.mutual_tls is not None:
-            reused = await self._reuse(to, new_connection, min(_REUSE_S, limit_s / 2))
+            reused = await self._reuse(to, new_connection, min(REUSE_S, limit_s / 2))
             return reused or await self._dial_inbound_proxy(to, new_connection)
         if not to.uses_tls:
             _, connection = await self._loop.create_connection(new_connection, to.host, to.port)

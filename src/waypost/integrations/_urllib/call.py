@@ -141,8 +141,12 @@ class _UrllibCall(SyncCall[Any]):
         urllib passes ``host``, ``options`` and the ``timeout`` that ``send`` set on the request.
         """
 
-        def open_socket(_address: object, *arguments: Any) -> socket.socket:
-            return socket.create_connection((destination.host, destination.port), *arguments)
+        def open_socket(_address: object, timeout_s: float | None, source: Any = None) -> Any:
+            address = destination.host, destination.port
+            open_tcp = partial(socket.create_connection, address, timeout_s, source)
+            if destination.mutual_tls:
+                return destination.mutual_tls.connect((address, source), open_tcp, timeout_s)
+            return open_tcp()
 
         # The certificate is verified for the connection's host.
         host = destination.name if destination.uses_tls else host

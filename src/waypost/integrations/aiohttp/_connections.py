@@ -30,6 +30,7 @@ from waypost.integrations.aiohttp._connection_groups import (
     is_open,
     keep_or_close_after_chunks,
 )
+from waypost.integrations.aiohttp._internals import use_spares
 
 
 class Attempt(msgspec.Struct):
@@ -74,6 +75,7 @@ class Connector:
         wrapper = cls(connector)
         connector.connect = wrapper.connect
         connector.close = wrapper.close
+        use_spares(connector)
         return wrapper
 
     def close(self, **options: Any) -> Any:

@@ -1,11 +1,29 @@
 """All uses of the private attributes of aiohttp."""
 
+import sys
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import aiohttp
 
 from waypost.integrations._library_changes import warn_of_missing
+from waypost.integrations.aiohttp._spares import create_connection
+
+
+def use_spares(connector: Any) -> None:
+    """Let a connector save handshakes of mutual TLS, unless it opens sockets in its own way."""
+    # The event loop of Windows cannot watch a socket that it does not own.
+    if type(connector) is not aiohttp.TCPConnector or sys.platform == "win32":
+        return
+    private: Any = connector
+    try:
+        original = private._wrap_create_connection
+        if not (private._local_addr_infos or private._socket_factory):
+            private._wrap_create_connection = partial(create_connection, original)
+    except AttributeError as error:
+        consequence = "each connection with mutual TLS needs a handshake"
+        warn_of_missing(aiohttp, f"TCPConnector.{error.name}", consequence)
 
 
 def call_identity(request: Any) -> object | None:

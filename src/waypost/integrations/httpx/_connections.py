@@ -18,13 +18,14 @@ from typing import Any, Final
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls import any_loop
 from waypost._calls.call import CONNECT_S, shorter
+from waypost._calls.mutual_tls import MutualTls
 from waypost._calls.reuse import reuse_of
 from waypost._net.host_names import is_ip_address
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.httpx._chunked_responses import ChunkedResponses
 from waypost.integrations.httpx._idle_connections import endpoint_to_check, record_response_time
-from waypost.integrations.httpx._internals import wrap_network_backend
+from waypost.integrations.httpx._internals import can_make_streams, stream_of, wrap_network_backend
 from waypost.model import Instance
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
@@ -70,6 +71,8 @@ class InstanceTransport:
         def wrap(backend: Any, httpcore: Any) -> _RedirectedBackend:
             if is_async and self.needs_lookup:
                 backend = _ResolvingBackend(backend, httpcore)
+            if destination.mutual_tls:
+                backend = with_spares(destination.mutual_tls, backend, httpcore)
             return _RedirectedBackend(backend, host, port)
 
         is_wrapped = wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND)
@@ -131,6 +134,43 @@ class _RedirectedBackend:
 
     def connect_tcp(self, host: str, port: int, **options: Any) -> Any:  # noqa: ARG002
         return self._backend.connect_tcp(*self._address, **options)
+
+
+def with_spares(context: MutualTls, backend: Any, httpcore: Any) -> Any:
+    """Return a backend that saves the handshakes of a transport whose requests all use ``context``.
+
+    An async backend is returned as it is. So is a custom one, which must see every connection.
+    """
+    if type(backend) is httpcore.SyncBackend and can_make_streams(httpcore):
+        return _MutualTlsBackend(context, backend, httpcore)
+    return backend
+
+
+class _MutualTlsBackend:
+    """A blocking network backend that gets its sockets from ``MutualTls.connect``."""
+
+    def __init__(self, context: MutualTls, backend: Any, httpcore: Any) -> None:
+        self._context = context
+        self._backend = backend
+        self._httpcore = httpcore
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+    def connect_tcp(
+        self, host: str, port: int, timeout: float | None = None, **options: Any
+    ) -> Any:
+        def open_socket() -> Any:
+            stream = self._backend.connect_tcp(host, port, timeout=timeout, **options)
+            return stream.get_extra_info("socket")
+
+        try:
+            sock = self._context.connect((host, port, repr(options)), open_socket, timeout)
+        except TimeoutError as error:
+            raise self._httpcore.ConnectTimeout(error) from error
+        except OSError as error:
+            raise self._httpcore.ConnectError(error) from error
+        return stream_of(self._httpcore, sock)
 
 
 class _ResolvingBackend:

@@ -54,3 +54,16 @@ def proxy_transport(module: Any, client: Any, url: Any) -> Any:
         return SimpleNamespace(handle_request=send, handle_async_request=send)
     transport = find(url)
     return None if transport is direct else transport
+
+
+def stream_of(httpcore: Any, sock: Any) -> Any:
+    """Return httpcore's blocking stream for a socket."""
+    return sys.modules[f"{httpcore.__name__}._backends.sync"].SyncStream(sock)
+
+
+def can_make_streams(httpcore: Any) -> bool:
+    """Return True if ``stream_of`` works."""
+    if hasattr(sys.modules.get(f"{httpcore.__name__}._backends.sync"), "SyncStream"):
+        return True
+    warn_of_missing(httpcore, "SyncStream", "each connection with mutual TLS needs a handshake")
+    return False

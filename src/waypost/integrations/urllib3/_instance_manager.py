@@ -1,5 +1,7 @@
 """The ``PoolManager`` through which urllib3 and requests send to one instance."""
 
+import queue
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -89,5 +91,28 @@ class InstanceManager(urllib3.PoolManager):
             self.pools[key].close()
 
     def clear(self) -> None:
+        if self.destination.mutual_tls:
+            # A response keeps its pool alive. Let other calls have the pool's TLS connections.
+            for key in self.pools.keys():  # noqa: SIM118
+                _close_idle(self.pools.get(key))
         super().clear()
         self._latest = None, None
+
+
+def _close_idle(pool: Any) -> None:
+    """Close a pool's idle connections, but not the pool, which another thread may still use."""
+    slots = getattr(pool, "pool", None)
+    if slots is None:
+        return
+
+    taken = 0
+    with suppress(queue.Empty):
+        while True:  # The queue returns the connections before the slots that were never used.
+            connection = slots.get(block=False)
+            taken += 1
+            if connection is None:
+                break
+            connection.close()
+    with suppress(queue.Full):
+        for _ in range(taken):
+            slots.put(None, block=False)

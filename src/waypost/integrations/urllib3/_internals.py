@@ -6,6 +6,7 @@ from typing import Any
 
 import urllib3
 
+from waypost._calls.mutual_tls import MutualTls
 from waypost.integrations._library_changes import warn_of_missing
 
 # This is urllib3's real class. The test tool vcrpy may replace the one in ``urllib3.connection``.
@@ -32,7 +33,18 @@ class RedirectedPool(urllib3.HTTPConnectionPool):
 
 
 def _open_socket(connection: Any) -> Any:
-    """Open a socket to the instance, using a temporary connection object with its address."""
+    """Return a socket to the instance, which may already have mutual TLS."""
+    context = getattr(connection, "ssl_context", None)
+    if type(context) is not MutualTls:
+        return _open_tcp(connection)
+
+    way = connection.address, repr((connection.source_address, connection.socket_options))
+    timeout_s = urllib3.Timeout.resolve_default_timeout(connection.timeout)
+    return context.connect(way, partial(_open_tcp, connection), timeout_s)
+
+
+def _open_tcp(connection: Any) -> Any:
+    """Connect to the instance, using a temporary connection object with its address."""
     return PlainConnection(
         *connection.address,
         timeout=connection.timeout,
