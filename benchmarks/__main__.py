@@ -1,6 +1,7 @@
 """Run the named benchmarks, or all of them: ``python -m benchmarks [NAME …]``.
 
 results   measure and write all published figures (only if named; see its ``--help``)
+matrix    every feature at two sizes, beside its peer or floor (only if named; see its ``--help``)
 deployed  secured clusters compared with an earlier commit, etcd and Consul
           (has its own options; see ``python -m benchmarks deployed --help``)
 fleet     thousands of secured clients: their cost, the failure of a node, and learners
@@ -13,15 +14,13 @@ failover  the write outage after the leader is killed, compared with etcd
 idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)
-dns       DNS throughput and query loss (requires dnsperf)
+dns       DNS compared with CoreDNS (requires dnsperf and coredns)
 scale     one node with a million instances
 growth    the cost of every API operation at 100, 10,000 and 1,000,000 instances
 consul    writes through the Consul API, compared with Consul if it is installed
 checks    the cost and the failure detection time of 10,000 health checks
 agents    the cost of an agent, and 200 agent sessions while the leader and an agent are killed
-apis      reads through the Consul API, and the cost of thousands of idle blocking queries
 stalls    the longest event loop iteration of every operation, with 50,000 instances
-search    the response time of a search of 2,000 services with 100,000 instances
 blocking_queries
           10,000 Consul blocking queries on a service that changes twice a second
 micro     the balancing policies, the catalog and the write-ahead log in isolation
@@ -61,14 +60,12 @@ NAMES = (
     "idle",
     "tls",
     "dns",
-    "apis",
     "scale",
     "growth",
     "consul",
     "checks",
     "agents",
     "stalls",
-    "search",
     "blocking_queries",
     "micro",
     "overload",
@@ -84,7 +81,7 @@ def main() -> int:
     # pip compiles an installed package, but not a checkout. Without that, and with
     # PYTHONDONTWRITEBYTECODE, every process would need more time and memory to start.
     compileall.compile_dir(Path(waypost.__file__).parent, quiet=1)
-    if sys.argv[1:2] in (["results"], ["deployed"], ["fleet"], ["calls"]):
+    if sys.argv[1:2] in (["results"], ["matrix"], ["deployed"], ["fleet"], ["calls"]):
         return importlib.import_module(f"benchmarks.{sys.argv[1]}").main(sys.argv[2:])
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks",

@@ -1,6 +1,6 @@
 """Compare this build with the build of another commit, and with etcd and Consul.
 
-    python -m benchmarks etcd cluster consul dns apis scale micro --against COMMIT [--rounds 5]
+    python -m benchmarks etcd cluster consul scale micro --against COMMIT [--rounds 5]
 
 The other commit is checked out into a temporary directory, and each build gets its own virtual
 environment. The speed of a machine drifts, so each round measures all sides and the result is the
@@ -26,10 +26,10 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks import apis, consul, dns, load, tls
+from benchmarks import consul, load, tls
 from benchmarks.clusters import etcd_cluster, our_cluster
 from benchmarks.etcd import posted, put_bodies, register_ten, wrk
-from benchmarks.servers import WITH_CONSUL, Ours, etcd, etcd_version, ours, processor_s
+from benchmarks.servers import Ours, etcd, etcd_version, ours, processor_s
 
 ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
@@ -192,19 +192,6 @@ def _cluster(build: Build) -> Speeds:
     return speeds
 
 
-def _dns(build: Build) -> Speeds:
-    with ours(python=build.python) as server:
-        dns.register(server)
-        figures = dns.query(server, f"{dns.NAME} A\n{dns.NAME} SRV\n", str(SECONDS))
-    return {"DNS queries": figures["per second"]}
-
-
-def _apis(build: Build) -> Speeds:
-    with ours(python=build.python, **WITH_CONSUL) as server:
-        apis.register(server.http)
-        return {"Consul: service health": apis.wrk_rate(f"http://{server.http}{apis.PATH}")}
-
-
 def _scale(build: Build) -> Speeds:
     output = build.run("-m", "benchmarks.scale", WAYPOST_SCALE="100000", PYTHONPATH=str(build.root))
     found = {
@@ -232,8 +219,6 @@ MEASURES: dict[str, Callable[[Build], Speeds]] = {
     "etcd": _etcd,
     "cluster": _cluster,
     "consul": lambda build: consul.speeds(partial(consul.waypost_server, build.python)),
-    "dns": _dns,
-    "apis": _apis,
     "scale": _scale,
     "micro": _micro,
     "tls": _tls,

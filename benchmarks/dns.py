@@ -1,95 +1,85 @@
-"""Measure the throughput and query loss of the DNS API with dnsperf.
+"""Compare the DNS API of a secured node with CoreDNS, which serves the same records from a file.
 
-One durable node serves a service with ten instances. The first run alternates A and SRV queries.
-The second run repeats them while one instance changes every second, and the third queries a name
-that does not exist. dnsperf keeps 200 queries in flight on four sockets. It runs on the same
-machine and uses a large share of two cores.
-
-Requires dnsperf (the Debian package ``dnsperf``). ``WAYPOST_BENCH_SECONDS`` sets the duration of
-each run.
+dnsperf alternates A and SRV queries for a service with ten instances, and keeps 100 in flight on
+four sockets. It needs the Debian package ``dnsperf``, and ``coredns`` on the PATH.
 """
 
 import json
-import os
 import re
-import shutil
+import shlex
 import subprocess
-import tempfile
-import threading
-import urllib.request
+from collections.abc import Iterable
 from pathlib import Path
 
-from benchmarks.servers import Ours, ours
+from benchmarks import tls
+from benchmarks.calls.envoy import Sidecar
+from benchmarks.calls.programs import installed
+from benchmarks.clusters import wait_for
+from benchmarks.deployed.servers import Endpoint, Processes
+from benchmarks.idle import processor_ns
+from benchmarks.rounds import OURS, Figures, alternate, print_table
+from benchmarks.servers import ours
+from waypost._net.free_ports import free_ports
+from waypost._protocol.access.connection_string import parse_connection_string
 
-SECONDS = os.environ.get("WAYPOST_BENCH_SECONDS", "30")
-INSTANCES = 10
-NAME = "web.service.waypost"
-_FIGURES = re.compile(r"Queries (sent|completed|lost|per second): +([\d.]+)")
+CPU, RATE = "CPU time per query, µs", "Queries per second"
+SECONDS = 2
+HOSTS = [f"127.1.0.{number}" for number in range(1, 11)]
+
+
+def coredns_line(directory: Path, port: int, domain: str, hosts: Iterable[tuple[str, str]]) -> str:
+    """Configure CoreDNS for pairs of a service and a host, and return its command line."""
+    records = [f"$ORIGIN {domain}.", "@ 0 SOA ns hostmaster 1 3600 600 86400 0"]
+    for number, (service, host) in enumerate(hosts):
+        records += [f"{service}.service 0 A {host}", f"i{number}.addr 0 A {host}"]
+        records.append(f"{service}.service 0 SRV 1 1 8080 i{number}.addr")
+    (directory / "records").write_text("\n".join([*records, ""]))
+    plugins = "bind 127.0.0.1\nfile records\nloadbalance"  # Waypost also shuffles the records.
+    (directory / "Corefile").write_text(f"{domain}:{port} {{\n{plugins}\n}}\n")
+    return "coredns -quiet"
+
+
+def _waypost() -> Figures:
+    with tls.secret_option() as secret, ours(*secret) as node:
+        token = parse_connection_string(tls.enforce(node.native, secret)).token
+        for number, host in enumerate(HOSTS):
+            Endpoint(f"http://{node.http}", token).request(
+                "PUT",
+                f"/api/v1/services/bench/instances/i{number}",
+                json.dumps({"host": host, "port": 8080, "ttl": 0}),
+            )
+        return _load(node.process.pid, int(node.dns.rpartition(":")[2]))
+
+
+def _coredns() -> Figures:
+    with Processes() as processes:
+        (port,), hosts = free_ports(1), [("bench", host) for host in HOSTS]
+        line = coredns_line(processes.directory, port, "waypost", hosts)
+        server = Sidecar(processes.start(*shlex.split(line)).pid, port)
+        wait_for(server.listens, "CoreDNS")
+        return _load(*server)
+
+
+def _load(pid: int, port: int) -> Figures:
+    options = f"-s 127.0.0.1 -p {port} -l {SECONDS} -c 4 -q 100 -e"
+    with Processes() as processes:
+        (queries := processes.directory / "queries").write_text(
+            "bench.service.waypost A\nbench.service.waypost SRV\n"
+        )
+        before_ns = processor_ns(pid)
+        command = [installed("dnsperf", "dnsperf"), *options.split(), "-d", queries]
+        report = subprocess.check_output(command, text=True)
+        used_us = (processor_ns(pid) - before_ns) / 1000
+    if not (answered := re.search(r"NOERROR (\d+) \(100", report)):
+        raise RuntimeError(f"Some queries got an error: {report}")
+    return {CPU: used_us / int(answered[1]), RATE: int(answered[1]) / SECONDS}
+
+
+def measure(rounds: int) -> dict[str, list[Figures]]:
+    """Return the rounds of Waypost, and then those of CoreDNS under its name and version."""
+    version = subprocess.check_output(["coredns", "-version"], text=True).split()[0]
+    return alternate({OURS: _waypost, version.replace("-", " "): _coredns}, rounds)
 
 
 def main() -> None:
-    if shutil.which("dnsperf") is None:
-        raise SystemExit("dnsperf is not installed. Run 'apt-get install dnsperf'.")
-    with ours() as server:
-        register(server)
-        _show("A and SRV, ten instances", server, f"{NAME} A\n{NAME} SRV\n")
-        is_over = threading.Event()
-        changing = threading.Thread(target=_change, args=(server, is_over))
-        changing.start()
-        try:
-            _show("A and SRV, one change per second", server, f"{NAME} A\n{NAME} SRV\n")
-        finally:
-            is_over.set()
-            changing.join()
-        _show("nonexistent name", server, "missing.service.waypost A\n")
-
-
-def register(server: Ours) -> None:
-    """Register the instances of the service that the benchmark queries."""
-    for number in range(INSTANCES):
-        _put(server, number, "0")
-
-
-def _change(server: Ours, is_over: threading.Event) -> None:
-    version = 0
-    while not is_over.wait(1):
-        version += 1
-        _put(server, 3, str(version))
-
-
-def _put(server: Ours, number: int, version: str) -> None:
-    body = {"host": f"127.1.0.{number}", "port": 8000, "ttl": 0, "version": version}
-    request = urllib.request.Request(
-        f"http://{server.http}/api/v1/services/web/instances/web-{number}",
-        data=json.dumps(body).encode(),
-        headers={"Content-Type": "application/json"},
-        method="PUT",
-    )
-    urllib.request.urlopen(request, timeout=10).close()
-
-
-def _show(what: str, server: Ours, queries: str) -> None:
-    figures = query(server, queries, SECONDS)
-    print(
-        f"   {what:<36} {figures['per second']:>9,.0f} queries/s, "
-        f"{figures['lost']:,.0f} lost of {figures['sent']:,.0f}",
-        flush=True,
-    )
-
-
-def query(server: Ours, queries: str, seconds: str) -> dict[str, float]:
-    """Run dnsperf and return its statistics, including ``sent``, ``lost`` and ``per second``."""
-    host, port = server.dns.rsplit(":", 1)
-    with tempfile.TemporaryDirectory() as directory:
-        request = Path(directory, "queries")
-        request.write_text(queries)
-        done = subprocess.run(
-            [
-                *("dnsperf", "-s", host, "-p", port, "-d", str(request)),
-                *("-l", seconds, "-c", "4", "-q", "200"),
-            ],
-            capture_output=True,
-            text=True,
-            check=True,
-        )
-    return {name: float(value) for name, value in _FIGURES.findall(done.stdout)}
+    print_table(measure(5), {})

@@ -1,10 +1,7 @@
 """Measure what ``waypost run`` adds to three servers, with a secured registry.
 
-    python -m benchmarks.hosting [PYTHON ...]
-
-Each interpreter selects a build, and must have the servers too. The default is this one. The builds
-take turns, and the figures are medians. CPU time and memory cover the whole process tree. Memory is
-the proportional share without files, which is the cost of one more replica.
+The figures are medians. CPU time and memory cover the whole process tree. Memory is the
+proportional share without files, which is the cost of one more replica.
 """
 
 import os
@@ -13,7 +10,7 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -65,11 +62,12 @@ def _memory_mib(tree: list[psutil.Process]) -> float:
     return sum(int(text.partition("Pss_Anon:")[2].split()[0]) for text in texts) / 1024
 
 
-def measure(line: str, python: str, directory: Path, registry: str) -> tuple[float, ...]:
+def measure(line: str, directory: Path, registry: str) -> tuple[float, ...]:
     """Return the ``ROWS`` of one start. A plain server counts as registered once it responds."""
     with socket.create_server(("127.0.0.1", 0)) as unused:
         port = unused.getsockname()[1]
-    command, env = line.format(python=python, port=port).split(), os.environ | {"WAYPOST": registry}
+    command = line.format(python=sys.executable, port=port).split()
+    env = os.environ | {"WAYPOST": registry}
     with (log := directory / "log").open("w") as output:
         began_s = time.monotonic()
         process = psutil.Popen(command, cwd=directory, env=env, stdout=output, stderr=output)
@@ -94,8 +92,8 @@ def measure(line: str, python: str, directory: Path, registry: str) -> tuple[flo
         process.wait()
 
 
-def compare(pythons: Mapping[str, str], rounds: int) -> Iterator[Table]:
-    """Yield a table for each server. ``pythons`` has the interpreter for each column's title."""
+def compare(rounds: int) -> Iterator[Table]:
+    """Yield a table for each server."""
     with (
         tls.secret_option() as secret,
         ours(*secret) as node,
@@ -108,22 +106,15 @@ def compare(pythons: Mapping[str, str], rounds: int) -> Iterator[Table]:
             if server == "Node" and not shutil.which("node"):
                 print("Node is not installed.")
                 continue
-            results = {column: [] for column in ("Alone", *pythons)}
+            alone, added = [], []
             for _ in range(rounds):
-                plain = measure(line, next(iter(pythons.values())), directory, registry)
-                results["Alone"].append(dict(zip(ROWS, plain, strict=True)))
-                for column, python in pythons.items():
-                    hosted = measure(RUN + line, python, directory, registry)
-                    rows = zip(ROWS, hosted, plain, strict=True)
-                    results[column].append({row: ours - alone for row, ours, alone in rows})
-            yield Table(server, results, {})
+                plain, hosted = (measure(each, directory, registry) for each in (line, RUN + line))
+                alone.append(dict(zip(ROWS, plain, strict=True)))
+                rows = zip(ROWS, hosted, plain, strict=True)
+                added.append({row: with_run - without for row, with_run, without in rows})
+            yield Table(server, {"Alone": alone, "Added by `waypost run`": added}, {})
 
 
-def main(pythons: Sequence[str] = ()) -> None:
-    columns = {f"Added with {python}": python for python in pythons or [sys.executable]}
-    for table in compare(columns, ROUNDS):
+def main() -> None:
+    for table in compare(ROUNDS):
         print_table(table)
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])

@@ -1,7 +1,7 @@
 """Measure the costs of an ordinary team's registry: three secured nodes that mostly wait.
 
 The nodes have 30 instances. One writer sends a request every 50 ms, to each node in turn. Every
-figure covers all three nodes. ``WAYPOST_BENCH_BASELINE`` may name the Python of an earlier build.
+figure covers all three nodes.
 """
 
 import asyncio
@@ -26,7 +26,6 @@ from benchmarks.rounds import OURS, Figures, Targets, alternate, print_table
 
 INSTANCES, WRITES, PAUSE_S = 30, 90, 0.05
 SETTLE_S, IDLE_S = 3, 6
-BASELINE = "earlier build"
 IDLE, CONNECTED = "Idle CPU, ms/s", "Idle CPU with 30 connected providers, ms/s"
 WRITE, LATENCY = "CPU per single write, ms", "Latency of a single write, ms"
 RESTART, MEMORY = "CPU from a restart until the first write, s", "Resident memory, MiB"
@@ -34,24 +33,22 @@ _Request = tuple[str, str, str]
 
 
 def measure(etcd: str, etcd_name: str, rounds: int) -> tuple[dict[str, list[Figures]], Targets]:
-    sides = {OURS: partial(_waypost, sys.executable), etcd_name: partial(_etcd, etcd)}
-    if baseline := os.environ.get("WAYPOST_BENCH_BASELINE"):
-        sides[BASELINE] = partial(_waypost, baseline)
+    sides = {OURS: _waypost, etcd_name: partial(_etcd, etcd)}
     limits = {IDLE: 1.0, WRITE: 1.25, LATENCY: 1.15, MEMORY: 1.05}
     targets = {row: (etcd_name, limit) for row, limit in limits.items()}
-    return alternate(sides, rounds), targets | {RESTART: (BASELINE, 0.7)}
+    return alternate(sides, rounds), targets
 
 
 def main() -> None:
     print_table(*measure(os.environ.get("WAYPOST_BENCH_ETCD", "etcd").split(",")[-1], "etcd", 5))
 
 
-def _waypost(python: str) -> Figures:
+def _waypost() -> Figures:
     def request(number: int) -> _Request:
         path = f"/api/v1/services/s{number % 10}/instances/i{number % INSTANCES}"
         return "PUT", path, INSTANCE % (10_000 + number)
 
-    with servers.waypost(python, 3) as server:
+    with servers.waypost(sys.executable, 3) as server:
         figures = _costs(server, [node.url for node in server.nodes], request)
         command = sys.executable, "-m", __spec__.name, server.connection_string
         with subprocess.Popen(command, stdout=subprocess.PIPE) as providers:
@@ -61,7 +58,7 @@ def _waypost(python: str) -> Figures:
         for node in server.nodes:
             node.kill()
         for node in server.nodes:
-            node.start(python)
+            node.start(sys.executable)
         server.nodes[0].wait_until_ready()
         servers.Endpoint(server.nodes[0].url, server.endpoint.token).request(*request(0))
         return figures | {RESTART: _cpu_ms([node.process.pid for node in server.nodes]) / 1000}

@@ -4,9 +4,7 @@
 # ruff: noqa: RUF001
 
 import os
-import re
 import statistics
-import textwrap
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -194,4 +192,4 @@ def summaries(run: Run) -> tuple[str, str]:
         f"{ratios[0]}、{ratios[1]} 和 {ratios[2]} 倍。"
         f"每个数字都是 {len(run.rounds)} 轮测试的中位数，括号内是各轮的范围。"
     )
-    return textwrap.fill(english, 116), re.sub(r" \((\S+) to (\S+)\) ?", r"（\1 至 \2）", chinese)
+    return english, chinese

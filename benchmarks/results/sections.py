@@ -1,8 +1,12 @@
 """The sections of RESULTS.md. Each runs an existing benchmark at a size that takes few minutes."""
 
+# ruff: noqa: RUF001
+
 import os
 import platform
+import re
 import sys
+import textwrap
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -10,6 +14,7 @@ from functools import partial
 from benchmarks import (
     capacity,
     deployed,
+    dns,
     etcd,
     failover,
     hosting,
@@ -28,7 +33,7 @@ from benchmarks.deployed import report
 from benchmarks.deployed.servers import Processes, waypost
 from benchmarks.fleet import CLIENTS, costs
 from benchmarks.results.interpreters import interpreter
-from benchmarks.rounds import OURS, Figures, alternate, format_comparison
+from benchmarks.rounds import OURS, Figures, alternate, format_comparison, format_median
 
 RESULTS, CHART = "benchmarks/RESULTS.md", "benchmarks/deployed.svg"
 DOCS = "docs/explanation/performance.md"
@@ -37,6 +42,7 @@ Pages = dict[str, str]
 HERE = Build(OURS, ROOT, sys.executable)
 ETCD = os.environ.get("WAYPOST_BENCH_ETCD", "etcd").split(",")[-1]
 LOAD_S = 2
+SINGLE, IN_BULK = "500 concurrent writes, per second", "Writes in bulk, per second"
 
 
 def _etcd_name() -> str:
@@ -58,15 +64,21 @@ def _throughput(rounds: int) -> Pages:
 def throughput_pages(run: report.Run) -> Pages:
     english, chinese = report.summaries(run)
     python = f"{platform.python_implementation()} {platform.python_version()}"
-    english += f"\nWaypost ran on {python}."
+    english += f" Waypost ran on {python}."
     chinese += f"Waypost 运行在 {python} 上。"
     image = "![A bar chart of the table](deployed.svg)"
-    return {
-        RESULTS: f"{english}\n\n{report.table(run)}\n\n{image}",
-        CHART: report.chart(run),
-        "README.md": english,
-        "README.zh.md": chinese,
-    }
+    pages = {RESULTS: f"{report.table(run)}\n\n{image}", CHART: report.chart(run)}
+    return pages | _readmes(english, chinese)
+
+
+def _readmes(english: str, chinese: str) -> Pages:
+    chinese = re.sub(r" \((\S+) to (\S+)\) ?", r"（\1 至 \2）", chinese)
+    return {"README.md": textwrap.fill(english, 116), "README.zh.md": chinese}
+
+
+def _ratio(results: dict[str, list[Figures]], peer: str, row: str) -> str:
+    pairs = zip(results[OURS], results[peer], strict=True)
+    return format_median([ours[row] / theirs[row] for ours, theirs in pairs], "{:.2f}".format)
 
 
 def _interpreters(rounds: int) -> Pages:
@@ -87,8 +99,7 @@ def _interpreters(rounds: int) -> Pages:
 
 
 def _native(rounds: int) -> Pages:
-    single = "500 concurrent writes, per second"
-    shapes = {single: load.SINGLE, "Writes in bulk, per second": load.IN_BULK}
+    shapes = {SINGLE: load.SINGLE, IN_BULK: load.IN_BULK}
 
     def ours(shape: load.Shape) -> float:
         with servers.ours() as node:
@@ -100,18 +111,35 @@ def _native(rounds: int) -> Pages:
 
     def gateway() -> Figures:
         with servers.etcd(ETCD) as address:
-            return {
-                single: etcd.posted(address, "/v3/kv/put", etcd.put_bodies(), 500, seconds=LOAD_S)[
-                    0
-                ]
-            }
+            rate, *_ = etcd.posted(address, "/v3/kv/put", etcd.put_bodies(), 500, seconds=LOAD_S)
+        return {SINGLE: rate}
 
     sides = {
         OURS: lambda: {row: ours(shape) for row, shape in shapes.items()},
         f"{_etcd_name()}, gRPC": lambda: {row: over_grpc(shape) for row, shape in shapes.items()},
         f"{_etcd_name()}, gateway": gateway,
     }
-    return {RESULTS: format_comparison(alternate(sides, rounds), {})[0]}
+    return native_pages(alternate(sides, rounds), _etcd_name())
+
+
+def native_pages(results: dict[str, list[Figures]], peer: str) -> Pages:
+    single, bulk = (_ratio(results, f"{peer}, gRPC", row) for row in (SINGLE, IN_BULK))
+    return {RESULTS: format_comparison(results, {})[0]} | _readmes(
+        f"Compared with the gRPC API of {peer}, which is faster than its gateway, Waypost's own "
+        f"protocol handles {single} times as many single writes, and {bulk} times as many in bulk, "
+        "on one node without TLS.",
+        f"{peer} 的 gRPC API 比其网关更快。在不使用 TLS 的单个节点上，Waypost 原生协议的"
+        f"单条写入速率是该 API 的 {single} 倍，批量写入速率是它的 {bulk} 倍。",
+    )
+
+
+def dns_pages(results: dict[str, list[Figures]]) -> Pages:
+    _, peer = results
+    ratio = _ratio(results, peer, dns.CPU)
+    return {RESULTS: format_comparison(results, {})[0]} | _readmes(
+        f"A DNS query takes {ratio} times as much CPU time as with {peer}.",
+        f"一次 DNS 查询所用的 CPU 时间是 {peer} 的 {ratio} 倍。",
+    )
 
 
 def _quiet(rounds: int) -> Pages:
@@ -157,10 +185,7 @@ def _mtls(rounds: int) -> Pages:
 
 
 def _hosting(rounds: int) -> Pages:
-    pythons = {"Added by `waypost run`": sys.executable}
-    if baseline := os.environ.get("WAYPOST_BENCH_BASELINE"):
-        pythons[f"Added by the {quiet.BASELINE}"] = baseline
-    return _tables(*hosting.compare(pythons, rounds))
+    return _tables(*hosting.compare(rounds))
 
 
 def _shipping(rounds: int) -> Pages:
@@ -216,6 +241,7 @@ def _overload(rounds: int) -> Pages:
 SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "throughput": (_throughput, 5),
     "native": (_native, 3),
+    "dns": (lambda rounds: dns_pages(dns.measure(rounds)), 5),
     "interpreters": (_interpreters, 5),
     "quiet": (_quiet, 5),
     "fleet": (_fleet, 3),

@@ -14,9 +14,10 @@ import statistics
 import time
 from pathlib import Path
 
+import httpx2
 import uvloop
 
-from benchmarks import apis, load
+from benchmarks import load
 from benchmarks.servers import Ours, ours, processor_s
 from tests.support.nacos_peer import STREAM, UNARY, Peer, payload, read
 from waypost._os.open_files import raise_files_max
@@ -56,7 +57,7 @@ def rates() -> None:
 
 
 def _on_new_node(what, protocol: str) -> load.Loaded:
-    with ours("--with", "consul,nacos") as node:  # The Consul API registers the queried service.
+    with ours("--with", "nacos") as node:
         return what(node, protocol)
 
 
@@ -77,7 +78,9 @@ def registrations(node: Ours, protocol: str) -> load.Loaded:
 
 
 def queries(node: Ours, protocol: str) -> load.Loaded:
-    apis.register(node.http)
+    for number in range(10):
+        url = f"http://{node.http}/api/v1/services/web/instances/i{number}"
+        httpx2.put(url, json={"host": f"127.1.0.{number}", "port": 80, "ttl": 0}).raise_for_status()
     if protocol == "native":
         request = encode_frame(wire.RESOLVE, 0, wire.encode(wire.Resolve("web")))
         handshake = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load"))) + request
