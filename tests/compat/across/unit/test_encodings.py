@@ -165,6 +165,19 @@ async def test_cached_responses_equal_fresh_ones(seed: int) -> None:
 
 
 @pytest.mark.usefixtures("without_response_caches")
+async def test_declared_health_shows_although_a_check_is_worse(server: LocalServer) -> None:
+    await server.register("team/web", "i0")
+    check = commands.PutCheck("team/web", "i0", "", Check("c", kind="manual"), "critical")
+    await server.registry.write([check])
+    await poll(server, POLLS[0])
+
+    await server.registry.write([commands.SetHealth("team/web", "i0", "warning", "slow disk")])
+
+    _, body = await poll(server, POLLS[0])
+    assert "slow disk" in body
+
+
+@pytest.mark.usefixtures("without_response_caches")
 @pytest.mark.parametrize("path", POLLS)
 async def test_poll_encodes_only_the_changed_instance(server: LocalServer, path: str) -> None:
     for number in range(30):

@@ -82,12 +82,16 @@ class Encodings:
 
         while self.size > BYTES_MAX:
             if not self._old:
-                self._old, self._young = self._young, {}
+                self._change_generations()
             self._drop_one()
 
         if not self._is_aging:
             self._start_timer()
         return entry
+
+    def _change_generations(self) -> None:
+        self._old = self._young
+        self._young = {}
 
     def _drop_one(self) -> None:
         _, (_, size) = self._old.popitem()
@@ -105,7 +109,7 @@ class Encodings:
         while self._old:
             self._drop_one()
             yield
-        self._old, self._young = self._young, {}
+        self._change_generations()
         self._is_aging = False
         if self._old:
             self._start_timer()
