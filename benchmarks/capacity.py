@@ -21,6 +21,7 @@ import uvloop
 import waypost
 from benchmarks import checks
 from benchmarks.calls.report import Table, print_table
+from benchmarks.clusters import wait_for
 from benchmarks.deployed import servers
 from benchmarks.deployed.servers import INSTANCE, Server
 from benchmarks.idle import processor_ns
@@ -139,13 +140,21 @@ def _probes(figures: Figures, title: str, url: str, count: int) -> None:
         (pid,) = server.pids
         check = {"id": "page", "kind": "http", "target": url, "interval": CHECK_INTERVAL_S}
         _register_in_batches(server, count, ttl=0)
-        with _memory(figures, f"{title} check", pid, count):
+
+        def all_pass() -> bool:
+            services = server.endpoint.request("GET", "/api/v1/services")["services"]
+            return (
+                sum(each["pickable"] for each in services if each["service"] != "orders") == count
+            )
+
+        # The few HTTPS checks would show the buffers of their handshakes, not their own memory.
+        with _memory(figures if title == "HTTP" else {}, "HTTP check", pid, count):
             _register_in_batches(server, count, ttl=0, checks=[check])
             time.sleep(CHECK_INTERVAL_S)
+        wait_for(all_pass, "the checks to pass")
         with _cpu(figures, f"per probe of an {title} check", pid, count):
             time.sleep(CHECK_INTERVAL_S)
-        (service, *_) = server.endpoint.request("GET", "/api/v1/services/s0")["instances"]
-        assert service["health"] == "passing"
+        assert all_pass()
 
 
 def measure() -> Figures:
