@@ -129,7 +129,7 @@ LONG_OVER_HTTP = (
     *("/api/v1/services", "/api/v1/watch", "/api/v1/snapshot", "/prometheus/sd"),
     *("/v1/catalog/services", "/v1/catalog/nodes", "/v1/health/state/any"),
     *("/eureka/apps", "/eureka/apps/delta", "/api/v1/overview", "/metrics"),
-    "/api/v1/search",
+    *("/api/v1/search", "/api/v1/graph"),
 )
 """The paths whose responses grow with the registry."""
 # Every other read of the REST API is measured with the service ``ten`` and no query.

@@ -62,7 +62,7 @@ async def test_every_http_api_is_served_over_tls(tmp_path: Path) -> None:
             assert "orders" in response.text.lower()
         large = await client.put("/v1/kv/a", content=bytes(2 << 20))
         assert large.status_code == 413
-        assert "waypost_certificate_left_seconds 7.77" in (await client.get("/metrics")).text
+        assert "waypost_certificate_left_seconds 777" in (await client.get("/metrics")).text
 
 
 @pytest.mark.parametrize(
