@@ -84,9 +84,9 @@ class TlsConnection:
         self.expires_at = ssl.cert_time_to_seconds(certificate["notAfter"])
         self.closed_at_s = 0.0
         """The time at which the latest use was closed."""
-        self.is_receiving = True
+        self.is_receiving: bool = True
         """Whether the peer has yet to end its output of the latest use."""
-        self._header = b""
+        self._header: bytes = b""
         """The start of a header whose rest has not arrived."""
         self._missing = 0
         """The number of bytes of the current frame that have not been read."""
