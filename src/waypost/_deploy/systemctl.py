@@ -57,6 +57,11 @@ class UnitState(NamedTuple):
         return self.properties["ActiveState"] in ("failed", "inactive") and not self.is_starting
 
     @property
+    def has_failed(self) -> bool:
+        """Whether systemd keeps the unit in its list of failures."""
+        return self.properties["ActiveState"] == "failed"
+
+    @property
     def has_timed_out(self) -> bool:
         """Whether systemd has killed a service that did not stop in time."""
         return self.properties.get("Result") == "timeout"

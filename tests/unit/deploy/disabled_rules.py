@@ -112,10 +112,10 @@ def remembered_nodes(patch: pytest.MonkeyPatch) -> None:
 
 
 def confirmed_trials(patch: pytest.MonkeyPatch) -> None:
-    def start_trial(self: Installation, name: str, version: str, job_key: str) -> None:
-        self.trials.start(name, version, job_key=job_key, revision=self._revision)
+    def prepare_trial(self: Installation, name: str, version: str, job_key: str) -> None:
+        self.trials.prepare(name, version, job_key=job_key, revision=self._revision)
 
-    patch.setattr(Installation, "start_trial", start_trial)
+    patch.setattr(Installation, "prepare_trial", prepare_trial)
 
 
 def recorded_trials(patch: pytest.MonkeyPatch) -> None:

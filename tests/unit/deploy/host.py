@@ -39,7 +39,7 @@ class Host:
 
     Attributes:
         modes: The behavior of "PROGRAM LABEL" or "PROGRAM LABEL REPLICA" on this machine only.
-        loaded: The unit files as of the latest reload.
+        loaded: The unit files as of the latest reload, or else of their first use.
         permissions: The mode and the group with which each file was written, by name.
         operations: The commands and the writes of the latest deploy.
         failing: The beginnings of the commands that fail.
@@ -219,6 +219,10 @@ class Host:
         if names == ("waypost-neighbors.service",):
             self._run_guard(is_running=action == "restart")
             return 0, ""
+        for unit in names:  # systemd reads the file of a unit that it does not know yet.
+            if unit not in self.loaded and (self.units / unit).exists():
+                self.loaded[unit] = (self.units / unit).read_text()
+
         if action == "show":
             return 0, "\n\n".join(map(self._properties, names))
         if action == "reset-failed":

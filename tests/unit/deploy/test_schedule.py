@@ -37,6 +37,30 @@ def test_service_waits_only_for_its_prerequisites(fleet: Fleet) -> None:
     assert start_times(fleet) == {"api": 0, "ads": 0, "web": CANARY_S}
 
 
+def test_wave_shares_one_start_and_needs_no_reload_for_it(fleet: Fleet) -> None:
+    fleet.install("r1", SHOP)
+    fleet.install("r2", SHOP)
+
+    operations = fleet.m1.operations
+    starts = [line for line in operations if line.startswith("systemctl start --no-block")]
+    assert [line.split(" -- ")[1] for line in starts] == [
+        "shop-api@r2-1.service shop-ads@r2-1.service",
+        "shop-web@r2-1.service",
+    ]
+    assert operations.count("systemctl daemon-reload") == 5  # Three acceptances and two cleanups.
+
+
+def test_removed_services_drain_together_but_before_their_callees(fleet: Fleet) -> None:
+    fleet.release("r1", SHOP, web="slow stop", api="slow stop", ads="slow stop")
+    assert fleet.deploy("r1")
+
+    fleet.install("r2", service("new"))
+
+    stops = [event for event in fleet.events if event.startswith("stop")]
+    times_s = {event.split()[1]: fleet.times_s[event] for event in stops}
+    assert times_s == {"ads": SLOW_S, "web": SLOW_S, "api": 2 * SLOW_S}
+
+
 def test_each_canary_shows_each_step_once(fleet: Fleet) -> None:
     fleet.install("r1", SHOP)
     release_canaries(fleet)
@@ -163,7 +187,7 @@ def test_now_skips_the_canaries_of_one_deploy(fleet: Fleet) -> None:
 
     assert fleet.deploy("r2", now=True)
     assert fleet.registry.requests["prepare"] == [[]]
-    assert started(fleet) == ["api", "web", "ads"]
+    assert started(fleet) == ["api", "ads", "web"]
 
     fleet.install("r3", SHOP)
     assert fleet.registry.requests["prepare"] == [["api", "web", "ads"]]

@@ -12,7 +12,8 @@ A *one-time job* (``runs_once``) is a job without a schedule. No boot starts it,
 version needs neither a confirmation nor its release folder.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from itertools import chain
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -192,10 +193,8 @@ class AcceptedPrograms:
 
     def start(self, names: Collection[str]) -> None:
         """Start some programs as a boot would, and raise an error if systemd fails to."""
-        for name, accepted in self.versions().items():
-            if name in names:
-                booted = self._files.booted_units(name, accepted)
-                systemctl("start", [self._files.target(name), *booted])
+        versions = {name: accepted for name, accepted in self.versions().items() if name in names}
+        systemctl("start", self._units_with_targets(versions))
 
     def try_start(self, names: Collection[str]) -> list[str]:
         """Start the undamaged programs among ``names``, and ignore failures.
@@ -203,15 +202,19 @@ class AcceptedPrograms:
         Returns:
             The programs that had a unit that was not running.
         """
-        started = list[str]()
-        for name, accepted in self.undamaged_versions(names).items():
-            booted = self._files.booted_units(name, accepted)
-            if any(state.has_ended for state in states_of(booted).values()):
-                started.append(name)
+        versions = self.undamaged_versions(names)
+        booted = {name: self._files.booted_units(name, versions[name]) for name in versions}
+        states = states_of(chain.from_iterable(booted.values()))
 
-            # Ignore a failed start, because this deploy may bring the fix for it.
-            systemctl("start", [self._files.target(name), *booted], check=False)
-        return started
+        # Ignore a failed start, because this deploy may bring the fix for it.
+        systemctl("start", self._units_with_targets(versions), check=False)
+        return [name for name in booted if any(states[unit].has_ended for unit in booted[name])]
+
+    def _units_with_targets(self, versions: Mapping[str, AcceptedVersion]) -> list[str]:
+        names = list[str]()
+        for name, accepted in versions.items():
+            names += self._files.target(name), *self._files.booted_units(name, accepted)
+        return names
 
     def restart_for_token(self, name: str) -> bool:
         """Restart a program, so that it reads its new token, and return True.

@@ -34,7 +34,7 @@ from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.unit_stopper import UnitStopper, tell
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.state import MachineState
-from waypost._deploy.systemctl import states_of, systemctl
+from waypost._deploy.systemctl import reload_units, states_of, systemctl
 from waypost._os.machine_id import machine_id
 from waypost._protocol.native.applications import Confirmation, environment_of
 
@@ -45,10 +45,10 @@ _NAMED_FILES_MAX: Final = 10
 class Installation:
     """Moves the units of a release between their states. The machine's files are below ``root``.
 
-    A deploy calls ``begin`` once. For each program that changes, it calls ``start_trial`` and then
-    ``accept``. The old units then stop in the background, and the deploy polls ``finish_stop``
-    until they have ended. After a failure, it calls ``end_trials`` and ``withdraw`` to return to
-    the accepted versions.
+    A deploy calls ``begin`` once. For each program that changes, it calls ``prepare_trial``,
+    ``start_trials`` and then ``accept``. The old units then stop in the background, and the deploy
+    polls ``finish_stop`` until they have ended. After a failure, it calls ``end_trials`` and
+    ``withdraw`` to return to the accepted versions.
 
     Attributes:
         files: The application's unit files.
@@ -241,12 +241,17 @@ class Installation:
 
     # Changing one program
 
-    def start_trial(self, name: str, version: str, job_key: str) -> None:
-        """Start a new version. ``job_key`` is "" unless the program is a job without a schedule."""
+    def prepare_trial(self, name: str, version: str, job_key: str) -> None:
+        """Add a new version. ``job_key`` is "" unless the program is a job without a schedule."""
         if not job_key:  # If this process is killed, a later deploy must be able to stop the trial.
             self._confirm(name, version)
-        self.trials.start(name, version, job_key=job_key, revision=self._revision)
-        self._warn_of_open_ports()
+        self.trials.prepare(name, version, job_key=job_key, revision=self._revision)
+
+    def start_trials(self) -> None:
+        """Protect the ports of the prepared trials, and then start them together."""
+        if self.trials.are_any_prepared:
+            self._protect_ports()
+            self.trials.start_prepared()
 
     def accept(self, name: str) -> AcceptedVersion:
         """Make a trial permanent, and begin to stop the program's other units."""
@@ -261,6 +266,7 @@ class Installation:
         self.accepted.write_target(name, version)
         self.trials.end_as_accepted(name)
 
+        reload_units()
         self._stopper.begin_stop(self.leftovers.prepare_removal(name))
         self.accepted.start([name])
         return version
@@ -301,8 +307,7 @@ class Installation:
         self._stopper.stop(suspended)
 
         self._stopper.draining.pop(name, None)
-        self.leftovers.remove(name)
-        self._protect_ports()
+        self.leftovers.remove(name)  # Its ports stay protected until the next start or cleanup.
         return []
 
     # The end of a deploy
@@ -336,6 +341,7 @@ class Installation:
     def remove_remains(self) -> None:
         """Delete the last units, saved files and tokens, once all programs have been removed."""
         self._stopper.delete(list(self.leftovers.find(program=None)))
+        reload_units()
         self._protect_ports()
         self.state.keep_only(())
         self.state.delete_tokens()

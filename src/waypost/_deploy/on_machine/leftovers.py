@@ -12,7 +12,6 @@ The unit of a job stays "active" after its process has succeeded. A job without 
 """
 
 from collections.abc import Callable
-from pathlib import Path
 
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.unit_stopper import UnitStopper
@@ -42,15 +41,17 @@ class Leftovers:
 
     def find(self, program: str | None) -> dict[str, Mark]:
         """Return the marks of the leftovers, by the names of their units."""
+        marks = self._files.marks()
         needed = self._trial_units()
-        for name, accepted in self._files.accepted().items():
-            needed += self._files.booted_units(name, accepted)
-        needed_stems = {Path(unit).stem for unit in needed}  # A timer shares its service's stem.
+        for mark in marks.values():
+            if mark.accepted:
+                needed += self._files.booted_units(mark.program, mark.accepted)
+        needed_stems = set(map(_stem, needed))
 
         leftovers = dict[str, Mark]()
-        for unit, mark in self._files.marks().items():
+        for unit, mark in marks.items():
             is_systemd_target = mark.accepted is not None
-            is_needed = is_systemd_target or Path(unit).stem in needed_stems
+            is_needed = is_systemd_target or _stem(unit) in needed_stems
             if not is_needed and program in (None, mark.program):
                 leftovers[unit] = mark
         return leftovers
@@ -70,10 +71,23 @@ class Leftovers:
         return runs
 
     def remove(self, program: str | None) -> None:
-        """Stop and delete the leftovers, with their saved files and temporary folders."""
-        self._stopper.delete(self.prepare_removal(program))
-        self._state.keep_only((mark.program, mark.version) for mark in self._files.marks().values())
-        self._volumes.keep_temporary_of(self._files.marks())
+        """Stop and delete the leftovers, with their saved files and temporary folders.
+
+        Only the cleanup of all programs, with which each deploy begins and ends, reloads systemd.
+        Until then, systemd may remember a deleted unit, which nothing starts.
+        """
+        is_full_cleanup = program is None
+        if is_full_cleanup:  # An interruption may have come between a write and its reload.
+            reload_units()
+
+        names = self.prepare_removal(program)
+        self._stopper.delete(names)
+        if names and is_full_cleanup:
+            reload_units()
+
+        marks = self._files.marks()
+        self._state.keep_only((mark.program, mark.version) for mark in marks.values())
+        self._volumes.keep_temporary_of(marks)
 
     def prepare_removal(self, program: str | None) -> list[str]:
         """Stop the timers among the leftovers, and return the leftovers that may be deleted.
@@ -83,7 +97,6 @@ class Leftovers:
         each run that has succeeded without being accepted, because the unit is the only evidence
         of that success.
         """
-        reload_units()
         leftovers = self.find(program)
         systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
 
@@ -103,6 +116,11 @@ class Leftovers:
 
         accepted = self._files.accepted().get(mark.program)
         return accepted is None or mark.version != accepted.version
+
+
+def _stem(unit: str) -> str:
+    """Return the part of a unit's name that a timer shares with its service."""
+    return unit.rpartition(".")[0]
 
 
 def _is_ongoing_run(mark: Mark, state: UnitState) -> bool:

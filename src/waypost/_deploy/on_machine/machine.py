@@ -6,8 +6,8 @@ deploys. A deploy sends its requests in this order:
 
 1. ``open_release``, ``lock`` and ``survey``, which change no program.
 2. ``begin``.
-3. For each program: ``start``, ``trial`` until the result is known, ``accept``, and ``finish_stop``
-   until the old version has stopped.
+3. For each program: ``prepare``, ``start``, ``trials`` until the result is known, ``accept``,
+   and ``finish_stop`` until the old version has stopped.
 4. After a failure: ``end_trials``, ``finish_stop`` and ``withdraw``.
 
 A machine that runs a registry node has an admin's access to the registry. Any other machine uses
@@ -198,13 +198,21 @@ class Machine:
 
     # Trying a new version
 
-    def start(self, name: str, version: str, job_key: str) -> None:
-        """Start a trial. ``job_key`` is "" unless the program is a job without a schedule."""
-        self._installation.start_trial(name, version, job_key)
+    def prepare(self, name: str, version: str, job_key: str) -> None:
+        """Prepare a trial. ``job_key`` is "" unless the program is a job without a schedule."""
+        self._installation.prepare_trial(name, version, job_key)
+
+    def start(self) -> None:
+        """Start all trials that are prepared, if there are any."""
+        self._installation.start_trials()
 
     def trial(self, name: str) -> Trial:
-        """Return the state of the replicas on trial."""
+        """Return the state of a program's replicas on trial."""
         return self._installation.trials.status(name)
+
+    def trials(self) -> dict[str, Trial]:
+        """Return the state of each program whose trial has started."""
+        return self._installation.trials.statuses()
 
     def last_output(self, name: str) -> list[str]:
         """Return the last lines that a replica on trial has logged."""

@@ -21,6 +21,7 @@ from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine.locks import machine_lock
+from waypost._deploy.on_machine.unit_files import marked_units
 from waypost._deploy.state import STATE_NAME
 from waypost._deploy.systemctl import reload_units, systemctl
 from waypost._deploy.units import Mark
@@ -205,11 +206,9 @@ def _claims(root: Path) -> Iterator[Claim]:
 def _marked_texts(root: Path) -> Iterator[tuple[Mark, str]]:
     """Yield the mark and the text of each unit that runs a program or a one-off command."""
     for folder in root / "etc/systemd/system", _one_off_folder(root):
-        for file in folder.glob("*@*.service"):
-            with suppress(FileNotFoundError):  # The deploy of another application may delete it.
-                text = file.read_text(errors="replace")
-                if mark := units.mark_in(text):
-                    yield mark, text
+        for unit, mark, text in marked_units(folder):
+            if unit.endswith(".service"):
+                yield mark, text
 
 
 def _one_off_folder(root: Path) -> Path:

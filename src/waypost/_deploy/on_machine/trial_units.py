@@ -9,7 +9,7 @@ same port, systemd stops the old units first. Those units are then *displaced*.
 """
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,7 +19,6 @@ from waypost._application.excerpts import SEARCHED_LINES, excerpt_of
 from waypost._deploy import restarts, units
 from waypost._deploy import systemd_host as host
 from waypost._deploy.messages import AcceptedVersion, Trial
-from waypost._deploy.on_machine import neighbors
 from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder, stops_first
@@ -27,7 +26,7 @@ from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.unit_stopper import UnitStopper
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.state import MachineState
-from waypost._deploy.systemctl import reload_units, states_of, systemctl
+from waypost._deploy.systemctl import UnitState, reload_units, states_of, systemctl
 from waypost._deploy.units import UnitSpec
 from waypost._protocol.exact_version import exact_version
 
@@ -57,9 +56,10 @@ class _Acceptance(NamedTuple):
 class TrialUnits:
     """The trials of one deploy on this machine, of which each program has at most one.
 
-    ``start`` begins a program's trial, and ``status`` is polled while it lasts. For an acceptance,
-    the caller uses ``write_permanent_units`` and then ``end_as_accepted``, after which
-    ``crash_since_acceptance`` watches the same units. After a failure, it calls ``forget_all``.
+    ``prepare`` and ``start_prepared`` begin a trial, and ``status`` is polled while it lasts. For
+    an acceptance, the caller uses ``write_permanent_units`` and then ``end_as_accepted``, after
+    which ``crash_since_acceptance`` watches the same units. After a failure, it calls
+    ``forget_all``.
     """
 
     def __init__(
@@ -88,11 +88,15 @@ class TrialUnits:
         """The trials that have ended with an acceptance, by program."""
         self._displaced = set[str]()
         """The old units that have had to stop for a trial."""
+        self._prepared = list[str]()
+        """The programs whose units are written, but not started."""
+        self._needs_reload = False
+        """Whether a prepared trial has changed a file that systemd may have read."""
 
     # Starting a trial
 
-    def start(self, name: str, version: str, *, job_key: str, revision: int) -> None:
-        """Start the trial of a version. If it is already accepted, start only the added replicas.
+    def prepare(self, name: str, version: str, *, job_key: str, revision: int) -> None:
+        """Write the units of a version. If it is already accepted, write only the added ones.
 
         Args:
             name: The program.
@@ -116,10 +120,27 @@ class TrialUnits:
         candidate = _Candidate(described, units={})
         self._trials[name] = candidate
         self._write_trial_units(name, candidate, old_units=old_units, displaced=displaced)
+        self._prepared.append(name)
 
-        reload_units()
-        if not described.is_scheduled:  # A scheduled job waits for its timer.
-            systemctl("start", candidate.units, "--no-block")
+    @property
+    def are_any_prepared(self) -> bool:
+        return bool(self._prepared)
+
+    def start_prepared(self) -> None:
+        """Start all prepared trials with one request to systemd."""
+        names = list[str]()
+        for name in self._prepared:
+            candidate = self._trials[name]
+            if not candidate.described.is_scheduled:  # A scheduled job waits for its timer.
+                names += candidate.units
+        self._prepared.clear()
+
+        # A reload is slow, and systemd reads a new unit's file by itself when it is first used. It
+        # can miss a file that has appeared while it was listing the directory.
+        if self._needs_reload or not all(state.exists for state in states_of(names).values()):
+            reload_units()
+            self._needs_reload = False
+        systemctl("start", names, "--no-block")
 
     def _describe_version(
         self, name: str, version: str, before: AcceptedVersion | None, job_key: str, revision: int
@@ -171,6 +192,7 @@ class TrialUnits:
             extended = units.with_stop_timeout(text, self._release.programs[name].stop_s)
             if extended != text:
                 host.write_file(file, extended)
+                self._needs_reload = True
 
     def _write_trial_units(
         self, name: str, candidate: _Candidate, *, old_units: list[str], displaced: list[str]
@@ -194,17 +216,29 @@ class TrialUnits:
                 candidate.units[unit] = spec
                 text = units.service_text(spec, is_trial=True, rivals=displaced)
                 self._state.store_owner(spec.mark)
-                host.write_file(self._files.directory / unit, text)
-            neighbors.protect(self._root)
+                file = self._files.directory / unit
+                self._needs_reload |= file.exists()
+                host.write_file(file, text)
 
     # Watching a trial
 
     def status(self, name: str) -> Trial:
         """Return the state of a program's new units, and warn about old ones that were killed."""
-        self._stopper.report_kills(self.displaced_units())
+        return self._statuses_of([name])[name]
 
+    def statuses(self) -> dict[str, Trial]:
+        """Return the ``status`` of each trial that has started, with one request to systemd."""
+        return self._statuses_of([name for name in self._trials if name not in self._prepared])
+
+    def _statuses_of(self, names: Collection[str]) -> dict[str, Trial]:
+        self._stopper.report_kills(states_of(self.displaced_units()))
+
+        states = states_of(unit for name in names for unit in self._trials[name].units)
+        return {name: self._status_from(name, states) for name in names}
+
+    def _status_from(self, name: str, all_states: Mapping[str, UnitState]) -> Trial:
         candidate = self._trials[name]
-        states = states_of(candidate.units).values()
+        states = [all_states[unit] for unit in candidate.units]
         for state in states:
             if state.has_ended:
                 program = self._release.programs[name]
@@ -228,7 +262,7 @@ class TrialUnits:
 
     def displaced_units(self) -> set[str]:
         """Return the displaced units that have not been deleted."""
-        return self._displaced & self._files.marks().keys()
+        return {unit for unit in self._displaced if (self._files.directory / unit).exists()}
 
     def unit_names(self) -> list[str]:
         """Return the units of all trials that are going on."""
@@ -258,6 +292,7 @@ class TrialUnits:
     def forget_all(self) -> None:
         """End all trials without an acceptance. The caller must then remove their units."""
         self._trials.clear()
+        self._prepared.clear()
 
     def crash_since_acceptance(self, name: str) -> str:
         """Describe a crash among the replicas that this deploy has started and accepted.

@@ -5,16 +5,42 @@ accepted version and lists the units that a boot starts. Every file contains a `
 its program, its version and its *source*, which is the application's name in the registry.
 """
 
+import io
 import os
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import Final
 
 from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.units import Mark
+
+_SUFFIXES: Final = ".service", ".target", ".timer"
+
+
+def marked_units(directory: Path) -> Iterator[tuple[str, Mark, str]]:
+    """Yield the name, the mark and the text of each unit with a mark, in the order of the names."""
+    try:
+        with os.scandir(directory) as entries:
+            files = sorted(
+                (entry.name, entry.path)
+                for entry in entries
+                if entry.name.endswith(_SUFFIXES) and entry.is_file()
+            )
+    except FileNotFoundError:
+        return
+
+    for unit, path in files:
+        try:
+            with io.FileIO(path) as file:
+                text = file.readall().decode(errors="replace")
+        except FileNotFoundError:  # The deploy of another application may delete it.
+            continue
+
+        if mark := units.mark_in(text):
+            yield unit, mark, text
 
 
 class UnitFiles:
@@ -27,13 +53,8 @@ class UnitFiles:
 
     def all_marks(self) -> Iterator[tuple[str, Mark]]:
         """Yield the name and the mark of each unit, for all applications on this machine."""
-        for path in sorted(self.directory.iterdir()):
-            if path.suffix not in (".service", ".target", ".timer") or not path.is_file():
-                continue
-
-            with suppress(FileNotFoundError):  # The deploy of another application may delete it.
-                if mark := units.mark_in(path.read_text(errors="replace")):
-                    yield path.name, mark
+        for unit, mark, _ in marked_units(self.directory):
+            yield unit, mark
 
     def marks(self) -> dict[str, Mark]:
         """Return the marks of this application's units, by the names of the units."""

@@ -4,13 +4,13 @@ A unit may need minutes to *drain*, which means to finish its work after the sto
 """
 
 import threading
-from collections.abc import Collection, Generator
+from collections.abc import Collection, Generator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from waypost._deploy.messages import PROGRESS_S
 from waypost._deploy.on_machine.unit_files import UnitFiles
-from waypost._deploy.systemctl import reload_units, states_of, systemctl
+from waypost._deploy.systemctl import UnitState, states_of, systemctl
 from waypost._os.terminal import warn
 from waypost._protocol.native.programs import KILLED_AT_STOP
 
@@ -30,38 +30,39 @@ class UnitStopper:
 
     def begin_stop(self, names: Collection[str]) -> None:
         """Let some units drain, while the deploy goes on watching its other programs."""
-        marks = self._files.marks()
+        marks = self._files.marks() if names else {}
         for unit in names:
             self.draining.setdefault(marks[unit].program, set()).add(unit)
         systemctl("stop", names, "--no-block")
 
-    def stop(self, names: Collection[str]) -> None:
-        """Stop some units. Say so if that takes long, or if a program has to be killed."""
-        # The command shows no progress during the cleanup after an interruption, so do that here.
-        subject = ", ".join(self._titles_of(names))
-        with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
-            systemctl("stop", names)
-        self.report_kills(names)
+    def stop(self, names: Collection[str]) -> dict[str, UnitState]:
+        """Stop some units, and return their states. Report a slow stop, or a program's kill."""
+        states = states_of(names)
+        if not all(state.has_ended for state in states.values()):
+            # The command shows no progress during the cleanup after an interruption.
+            subject = ", ".join(self._titles_of(names))
+            with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
+                systemctl("stop", names)
+            states = states_of(names)
+
+        self.report_kills(states)
+        return states
 
     def delete(self, names: list[str]) -> None:
-        """Stop some units, and then delete their files."""
-        if not names:
-            return
-
+        """Stop some units, and then delete their files. The caller must reload systemd."""
         # Stop first, because a unit without its file would lose the settings that let it drain.
-        self.stop(names)
-        systemctl("reset-failed", names, check=False)
+        failed = [unit for unit, state in self.stop(names).items() if state.has_failed]
+        systemctl("reset-failed", failed, check=False)
 
         for unit in names:
             (self._files.directory / unit).unlink()
             # systemd keeps the time of a timer's last run in this file. If a rollback brought the
             # timer back, systemd would see missed runs and start the job at once.
             (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
-        reload_units()
 
-    def report_kills(self, names: Collection[str]) -> None:
+    def report_kills(self, states: Mapping[str, UnitState]) -> None:
         """Warn once about each version that had to be killed because its stop timed out."""
-        killed = [unit for unit, state in states_of(names).items() if state.has_timed_out]
+        killed = [unit for unit, state in states.items() if state.has_timed_out]
         for title in self._titles_of(killed):
             if title in self._reported_kills:
                 continue
@@ -74,7 +75,7 @@ class UnitStopper:
 
     def _titles_of(self, names: Collection[str]) -> list[str]:
         """Return the program and version of some units, as in "api 1.2", without duplicates."""
-        marks = self._files.marks()
+        marks = self._files.marks() if names else {}
         return sorted({f"{marks[unit].program} {marks[unit].version}" for unit in names})
 
 

@@ -37,7 +37,7 @@ from waypost._deploy.planning.reporting import (
     report_step,
     report_unchanged,
 )
-from waypost._deploy.planning.schedule import Waiting
+from waypost._deploy.planning.schedule import GATHER, Waiting
 from waypost._deploy.planning.step import Step
 from waypost._deploy.planning.trials import Failed, TrialWatcher
 from waypost.errors import WaypostError
@@ -104,6 +104,7 @@ class Releaser:
 
     def pause(self) -> None:
         """Sleep until the next poll, after telling the registry that the deploy still runs."""
+        self._trials.end_turn()
         self._writer.refresh()
         self._clock.sleep(_POLL_S)
 
@@ -175,7 +176,7 @@ class Releaser:
                 yield from self._trials.forget_attempt(step, version)
                 started_s[version] = self._clock.now()
 
-            instance_ids = self._start(step, batch)
+            instance_ids = yield from self._start(step, batch)
             verdict = yield from self._trials.await_verdict(step, version, instance_ids)
             verdicts.append(verdict)
 
@@ -219,7 +220,7 @@ class Releaser:
         yield from self._stop_on_old_machines(step)
 
         for batch in step.batches:
-            self._start(step, batch)
+            yield from self._start(step, batch)
             yield from self._trials.await_uptime(step, batch)
         self._trials.require_no_crash(step)
 
@@ -238,7 +239,7 @@ class Releaser:
         yield from self._stop_on_old_machines(step)
 
         for batch in step.batches:
-            self._start(step, batch)
+            yield from self._start(step, batch)
 
         # Remove it first, so that an interruption cannot leave it on its old and its new machines.
         self._remove_from_old_machines(step)
@@ -254,7 +255,7 @@ class Releaser:
             yield from self._stop_on_old_machines(step)
 
         for machine in step.changing:
-            self._start(step, [machine])
+            yield from self._start(step, [machine])
             yield from self._trials.await_success(step, machine)
             self._accept(step, machine)  # A run cannot be undone, so it counts at once.
 
@@ -273,7 +274,7 @@ class Releaser:
 
     # Changing the machines
 
-    def _start(self, step: Step, batch: Sequence[str]) -> dict[str, list[str]]:
+    def _start(self, step: Step, batch: Sequence[str]) -> Waiting[dict[str, list[str]]]:
         """Start the trial of a version, and return the ids of its instances on each machine."""
         if not step.runs_once:
             self._writer.announce_trials(step, batch)
@@ -281,8 +282,12 @@ class Releaser:
         instance_ids = dict[str, list[str]]()
         for machine in batch:
             self._resume_if_superseded(step, machine)
-            self._fleet.machines[machine].start(step.name, step.versions[machine], step.job_key)
+            self._fleet.machines[machine].prepare(step.name, step.versions[machine], step.job_key)
             instance_ids[machine] = self._context.instance_ids(step, machine)
+
+        yield GATHER  # The first step to continue starts the trials of the whole wave.
+        for machine in batch:
+            self._fleet.machines[machine].start()
 
         self._progress.reset(f"{step.name} {step.versions[batch[0]]}")
         return instance_ids
@@ -298,7 +303,8 @@ class Releaser:
         """Install the wanted version where the program is paused, which stops the old replicas."""
         self._writer.announce_trials(step, step.pausing)
         for machine in step.pausing:
-            self._fleet.machines[machine].start(step.name, step.versions[machine], step.job_key)
+            self._fleet.machines[machine].prepare(step.name, step.versions[machine], step.job_key)
+            self._fleet.machines[machine].start()
             self._accept(step, machine)
 
     def _resume_if_superseded(self, step: Step, machine: str) -> None:

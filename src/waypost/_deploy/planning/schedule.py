@@ -6,14 +6,20 @@ never continue after their latest yield.
 """
 
 from collections.abc import Callable, Generator, Sequence
-from typing import TypeAlias, TypeVar
+from typing import Final, Literal, TypeAlias, TypeVar
 
 from waypost._deploy.planning.plan import Plan
 from waypost._deploy.planning.step import Step
 
 _T = TypeVar("_T")
 
-Waiting: TypeAlias = Generator[None, None, _T]
+GATHER: Final = "gather"
+"""A step yields this to continue without a pause, once the other steps have had their turn.
+
+The steps that gather in the same turn are a *wave*, and can share a slow request to a machine.
+"""
+
+Waiting: TypeAlias = Generator[Literal["gather"] | None, None, _T]
 """A procedure that yields whenever it has to wait, and then returns a result."""
 
 
@@ -57,29 +63,48 @@ class Schedule:
         self, steps: Sequence[Step], perform: Callable[[Step], Waiting[None]]
     ) -> list[Step]:
         """Run each step that may proceed until it waits, and return the unfinished ones."""
-        unfinished = list[Step]()
-        for step in steps:
-            if any(self._must_follow(step, earlier) for earlier in unfinished):
-                unfinished.append(step)
-                continue
+        waiting = set[str]()
+        is_gathering = True
+        while is_gathering:
+            is_gathering = False
+            unfinished = list[Step]()
+            for step in steps:
+                is_blocked = any(self._must_follow(step, earlier) for earlier in unfinished)
+                if is_blocked or step.name in waiting:
+                    unfinished.append(step)
+                    continue
 
-            self.current = step
-            if step.name not in self._procedures:
-                self._procedures[step.name] = perform(step)
+                self.current = step
+                if step.name not in self._procedures:
+                    self._procedures[step.name] = perform(step)
 
-            try:
-                next(self._procedures[step.name])
-            except StopIteration:
-                del self._procedures[step.name]
-            else:
+                try:
+                    reason = next(self._procedures[step.name])
+                except StopIteration:
+                    del self._procedures[step.name]
+                    continue
+
                 unfinished.append(step)
-        return unfinished
+                if reason == GATHER:
+                    is_gathering = True
+                else:
+                    waiting.add(step.name)
+            steps = unfinished
+        return list(steps)
 
     def _must_follow(self, step: Step, earlier: Step) -> bool:
         """Return True if a step may only begin once an earlier one of the plan has ended."""
-        if self._plan.attempt.is_rollback or _runs_alone(step) or _runs_alone(earlier):
+        if self._plan.attempt.is_rollback:
             return True
-        return earlier.name in step.prerequisites
+        if _is_plain_removal(step) and _is_plain_removal(earlier):
+            return step.name in earlier.old_prerequisites  # A callee outlasts its callers.
+        return _runs_alone(step) or _runs_alone(earlier) or earlier.name in step.prerequisites
+
+
+def _is_plain_removal(step: Step) -> bool:
+    """Return True if a step removes a service without data, which can drain beside others."""
+    has_data = any(accepted.has_data for accepted in step.old.values())
+    return step.is_removed and step.kind == "service" and not has_data
 
 
 def _runs_alone(step: Step) -> bool:
@@ -87,6 +112,7 @@ def _runs_alone(step: Step) -> bool:
 
     The failure of one step undoes all steps in progress. Steps therefore overlap only if they
     start a service, and can be undone without harm, or run a job, which no failure interrupts.
+    Plain removals, which nothing undoes, overlap only with each other.
     """
     if step.follows:  # It must not wait for the verdicts on other services.
         return step.has_data or bool(step.leaving)

@@ -10,7 +10,7 @@ A method that returns ``Waiting`` is a generator, which yields whenever it has t
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from waypost._deploy.messages import BOOT_S, STEADY_S, Verdict
+from waypost._deploy.messages import BOOT_S, STEADY_S, Trial, Verdict
 from waypost._deploy.planning.context import DeployContext
 from waypost._deploy.planning.reporting import describe_run
 from waypost._deploy.planning.schedule import Waiting
@@ -49,6 +49,13 @@ class TrialWatcher:
         self._clock = context.clock
         self._timeout_s = context.timeout_s
 
+        self._polled = dict[str, dict[str, Trial]]()
+        """The trials on each machine, which one request has fetched for all steps of a turn."""
+
+    def end_turn(self) -> None:
+        """Make the next polls ask the machines again."""
+        self._polled.clear()
+
     def forget_attempt(self, step: Step, version: str) -> Waiting[None]:
         """Keep the calls of an earlier attempt from counting against a version's new start."""
         lead = self._fleet.lead  # The machine that sends the deploy's requests to the registry.
@@ -76,7 +83,7 @@ class TrialWatcher:
         deadline_s: float | None = None
 
         while True:
-            if "waiting" in self._trial_states(step, instance_ids):
+            if "waiting" in self._trial_states(step, instance_ids, is_poll=True):
                 deadline_s = None
                 self._progress.show(subject, _waiting_text(step, instance_ids))
                 yield
@@ -161,16 +168,30 @@ class TrialWatcher:
         last_line = self._fleet.machines[machine].last_output(step.name)[-1:]
         return " ".join((f"It is running on {machine}.", *last_line))
 
-    def _trial_states(self, step: Step, machines: Iterable[str]) -> set[str]:
-        """Return the states of the new replicas, or raise ``Failed`` if one has ended."""
+    def _trial_states(
+        self, step: Step, machines: Iterable[str], *, is_poll: bool = False
+    ) -> set[str]:
+        """Return the states of the new replicas, or raise ``Failed`` if one has ended.
+
+        A poll may get the states from earlier in this turn, so it must not decide an acceptance.
+        """
         states = set[str]()
         for machine in machines:
-            trial = self._fleet.machines[machine].trial(step.name)
+            if is_poll:
+                trial = self._poll(step, machine)
+            else:
+                trial = self._fleet.machines[machine].trial(step.name)
+
             if trial.state == "failed":
                 why = f"It {trial.why} on {machine}."
                 raise Failed("failed", why, step.versions[machine], machine)
             states.add(trial.state)
         return states
+
+    def _poll(self, step: Step, machine: str) -> Trial:
+        if step.name not in self._polled.get(machine, ()):
+            self._polled[machine] = self._fleet.machines[machine].trials()
+        return self._polled[machine][step.name]
 
     def _worst_verdict(
         self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
