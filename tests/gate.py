@@ -65,6 +65,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "interop/libraries/test_clients_under_run.py": (),
     "system/integrations/test_call_settings.py": (),
     "system/integrations/test_scenarios.py": ("test_all_adapters_follow_the_rule",),
+    "system/cli/test_completion.py": (),
+    "system/cli/test_tables.py": (),
     "system/cli/test_user_files.py": (),
     "system/cli/test_run_side_ports.py": ("test_metrics_port_is_skipped",),
     "system/cli/test_run_token.py": (
@@ -114,6 +116,9 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_invites_secure_a_cluster_without_leaking_secrets",
     ),
     # Mutual TLS
+    "system/security/test_reused_tls.py": (
+        "test_each_post_runs_once_without_a_handshake_or_a_cookie[gunicorn]",
+    ),
     "system/security/test_mutual_tls.py": (
         "test_python_caller_presents_its_certificate",
         "test_plaintext_is_refused",

@@ -176,7 +176,7 @@ class CallChecks:
                 return _Watch(step, started_s, comparison, finding)
 
             self._context.progress.show(f"{step.name} {version}", _WAITING)
-            yield
+            yield None
 
     def _look_again(self, watch: _Watch, version: str, deadline_s: float) -> Waiting[_Watch]:
         """Judge a version that gets all calls now by its latest ones.
@@ -203,7 +203,7 @@ class CallChecks:
             if is_settled or now_s >= deadline_s:
                 break
             self._context.progress.show(f"{watch.step.name} {version}", _WAITING)
-            yield
+            yield None
         return watch
 
     def _advice(self) -> str:

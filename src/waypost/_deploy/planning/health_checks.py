@@ -121,7 +121,7 @@ class HealthChecks:
             if self._clock.now() > since_s + patience_s:
                 break
             self._progress.show(f"{step.name} {listed(step.versions.values())}", obstacle)
-            yield
+            yield None
         return obstacle
 
     def _obstacle_of(self, step: Step) -> str:

@@ -132,7 +132,7 @@ class Releaser:
             if self._clock.now() > deadline_s:
                 return late
             self._progress.show(listed(late), "Its programs are stopping.")
-            yield
+            yield None
         return []
 
     def await_runs(self, name: str) -> Waiting[None]:
@@ -144,7 +144,7 @@ class Releaser:
                     f"'systemctl stop {runs[0].unit}' there."
                 )
                 self._progress.show(f"{name} {runs[0].version}", text, "running")
-                yield
+                yield None
 
     def _still_running(self, names: Collection[str]) -> list[str]:
         """Return the machines that are left out, and still run any of some programs."""
@@ -372,7 +372,7 @@ class Releaser:
                 elapsed_s = self._clock.now() - began_s
                 text = f"Waiting for it to stop on {machine} ({elapsed_s:.0f} s)."
                 self._progress.show(f"{name} {listed(versions)}", text)
-                yield
+                yield None
 
 
 def _without_earlier_rollout(verdict: Verdict) -> Verdict:

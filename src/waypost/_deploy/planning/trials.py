@@ -67,7 +67,7 @@ class TrialWatcher:
         deadline_s = self._clock.now() + _LAST_REPORTS_S
         while self._clock.now() < deadline_s:
             self._progress.show(f"{step.name} {version}", text, "forgetting")
-            yield
+            yield None
 
         self._fleet.lead.restart_rollout(step.name, version)
 
@@ -86,7 +86,7 @@ class TrialWatcher:
             if "waiting" in self._trial_states(step, instance_ids, is_poll=True):
                 deadline_s = None
                 self._progress.show(subject, _waiting_text(step, instance_ids))
-                yield
+                yield None
                 continue
 
             machine, verdict = self._worst_verdict(step, version, instance_ids)
@@ -104,7 +104,7 @@ class TrialWatcher:
                 raise Failed("failed", f"{why} {verdict.why}", version, machine)
 
             self._progress.show(subject, verdict.why, verdict.phase)
-            yield
+            yield None
 
     def await_uptime(self, step: Step, batch: Sequence[str]) -> Waiting[None]:
         """Return once a worker's new replicas have stayed up long enough, or raise ``Failed``."""
@@ -119,7 +119,7 @@ class TrialWatcher:
                 return
             else:
                 self._progress.show(subject, f"It is starting on {', '.join(batch)}.")
-            yield
+            yield None
 
     def await_success(self, step: Step, machine: str) -> Waiting[None]:
         """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
@@ -130,7 +130,7 @@ class TrialWatcher:
             if self._progress.is_due(subject):
                 text = self._progress_of_job(step, machine)
             self._progress.show(subject, text)
-            yield
+            yield None
 
     def await_old_version(self, step: Step) -> Waiting[None]:
         """Wait for a service's old version to become healthy, but only while it is starting.
@@ -153,7 +153,7 @@ class TrialWatcher:
                 self._reporter.warning(f"{subject} is not healthy. {verdict.why}")
                 return
             self._progress.show(subject, verdict.why)
-            yield
+            yield None
 
     def require_no_crash(self, step: Step) -> None:
         """Raise ``Failed`` if a new replica has ended, even one that has already passed."""

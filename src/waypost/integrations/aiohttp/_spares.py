@@ -110,7 +110,7 @@ class UseTransport(asyncio.Transport):
         assert tls is not None
         parts: list[bytes] = []
         has_ended = False
-        failure = None
+        failure: Exception | None = None
         try:
             while part := tls.read(RECORD_BYTES):
                 parts.append(part)

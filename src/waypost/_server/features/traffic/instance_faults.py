@@ -139,10 +139,10 @@ class ServiceAttempts(msgspec.Struct, gc=False):
         histories = dict(self.instances)
         everyone = _Timeline()
         faultless = _Timeline()
-        for instance_id, history in histories.items():
-            everyone.add(history)
+        for instance_id, member in histories.items():
+            everyone.add(member)
             if instance_id not in faults:
-                faultless.add(history)
+                faultless.add(member)
             yield
 
         others = everyone.size - 1
