@@ -217,14 +217,19 @@ def _busy_node(bench: Bench, size: int) -> Api:
     """Start a node whose instances have changed and have got calls."""
     node = bench.node(items=(items := catalog(size)))
     node.register(item | {"version": "2"} for item in items)
-    attempts = (
+    attempts = [
         {"service": item["service"], "address": f"{item['host']}:{PORT}", "status": 200}
         | {"latency_ms": 5, "count": 10}
         for item in items
-    )
-    while batch := list(itertools.islice(attempts, 500)):
-        node.send("POST", "/api/v1/reports", {"attempts": batch})
-    time.sleep(6)  # A node publishes the reports after their period has ended.
+    ]
+
+    def is_published() -> bool:
+        for first in range(0, len(attempts), 500):
+            report = {"attempts": attempts[first : first + 500], "period_ms": 1_000}
+            node.send("POST", "/api/v1/reports", report)
+        return "s0" in node.get("/api/v1/traffic").text
+
+    until(is_published, 1)
     return node
 
 

@@ -27,7 +27,7 @@ def checks(bench: Bench, size: int) -> Iterator[Row]:
     node = bench.node()
     for kind, fields in _CHECKS.items():
         check = {"id": "up", "interval": CHECK_INTERVAL_S, "up_after": 1} | fields
-        items = [instance("web", n, host="127.0.0.1", checks=[check]) for n in range(size)]
+        items = [instance(kind.lower(), n, host="127.0.0.1", checks=[check]) for n in range(size)]
 
         def add(items: list[dict[str, object]] = items) -> None:
             node.register(items)
@@ -36,7 +36,9 @@ def checks(bench: Bench, size: int) -> Iterator[Row]:
         yield Row(f"{kind}, a new check until it passes", add, [node.pid], size, is_step=True)
         wait = partial(time.sleep, CHECK_INTERVAL_S)
         yield Row(f"{kind}, a probe", wait, [node.pid], size, is_step=True)
-        node.register({"op": "deregister", "service": "web", "id": each["id"]} for each in items)
+        node.register(
+            {"op": "deregister", "service": each["service"], "id": each["id"]} for each in items
+        )
 
 
 def restart(bench: Bench, size: int) -> Iterator[Row]:

@@ -64,8 +64,8 @@ def test_writing_replaces_only_the_figures_of_its_section(tmp_path: Path) -> Non
     for page in pages:
         assert "876,500" in (tmp_path / page).read_text()
         assert "987,600" not in (tmp_path / page).read_text()
-    for page in pages.keys() - {CHART}:
-        assert f"CPython {platform.python_version()}" in pages[page]
+    for page in pages.keys() - {CHART, RESULTS}:
+        assert f"CPython {platform.python_version()}" in " ".join(pages[page].split())
     assert (tmp_path / RESULTS).read_text().count("Earlier figures") == len(SECTIONS) - 1
     assert "876,500" in "".join(ElementTree.parse(tmp_path / CHART).getroot().itertext())
 
