@@ -45,6 +45,7 @@ def why_misdirected(instance: Instance) -> str:
     """Return the error message for a response that ``is_from_other_service``."""
     return (
         f"The server at {join_host_port(instance.host, instance.port)} is not "
-        f"{instance.service!r}, and has rejected the call. Deregister the instance {instance.id}, "
-        "or add a hook for that name to the server."
+        f"{instance.service!r}, or its program is down, so it has rejected the call. Check its "
+        f"log. If it is another service, deregister the instance {instance.id}, or add a hook for "
+        "that name to the server."
     )

@@ -100,6 +100,8 @@ class TlsConnection:
         if not (self._missing or self._read_header()):
             return b""
         data = self.sock.recv(min(size, self._missing, RECORD_BYTES))
+        if size and not data:
+            raise _reset()
         self._missing -= len(data)
         return data
 
@@ -108,12 +110,18 @@ class TlsConnection:
         if not (self._missing or self._read_header()):
             return 0
         count = self.sock.recv_into(buffer, min(size, self._missing))
+        if size and not count:
+            raise _reset()
         self._missing -= count
         return count
 
     def _read_header(self) -> bool:
         """Read the header of the next frame, and return True if data follows."""
-        while self.is_receiving and (part := self.sock.recv(HEADER.size - len(self._header))):
+        while self.is_receiving:
+            part = self.sock.recv(HEADER.size - len(self._header))
+            if not part:  # A response without a length must not seem complete.
+                raise _reset()
+
             self._header += part
             if len(self._header) == HEADER.size:
                 header = self._header
@@ -163,6 +171,7 @@ class Spares:
         self._refused_at_s: dict[Hashable, float] = {}
         self._is_sweep_due = False
         self._is_closed = False
+        self._process_id = os.getpid()
         _all_spares.add(self)
 
     async def begin_use(
@@ -255,7 +264,9 @@ class Spares:
 
     def end_use(self, tls: TlsConnection) -> None:
         """End this side's output, and keep the connection if another use can follow."""
-        if not self._is_closed:  # A forked child must not write to its parent's connection.
+        # A forked child must not write to its parent's connection. It frees the objects of other
+        # threads before any callback can close the spares.
+        if not self._is_closed and os.getpid() == self._process_id:
             with suppress(OSError):
                 tls.sock.settimeout(0)
                 tls.sock.send(END_FRAME)

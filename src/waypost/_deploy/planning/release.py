@@ -285,7 +285,8 @@ class Releaser:
             self._fleet.machines[machine].prepare(step.name, step.versions[machine], step.job_key)
             instance_ids[machine] = self._context.instance_ids(step, machine)
 
-        yield GATHER  # The first step to continue starts the trials of the whole wave.
+        if not step.runs_once:  # A withdrawal relies on a prepared job having started.
+            yield GATHER  # The first step to continue starts the trials of the whole wave.
         for machine in batch:
             self._fleet.machines[machine].start()
 

@@ -78,6 +78,20 @@ async def test_calls_share_one_handshake(caller: Caller) -> None:
     assert caller.opened == 1
 
 
+async def test_child_leaves_a_use_alone_before_its_callbacks_have_run(
+    caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use, program = await caller.open()
+    with monkeypatch.context() as child:
+        child.setattr(module.os, "getpid", lambda: 0)
+        use.close()
+    program.close()
+
+    await caller.call()
+
+    assert caller.opened == 2
+
+
 async def test_closed_use_cannot_reach_the_next(caller: Caller) -> None:
     first, program = await caller.open()
     await caller.finish(first, program)
