@@ -25,7 +25,8 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def completions(command: click.Command, words: list[str], incomplete: str) -> list[object]:
     items = ShellComplete(command, {}, "waypost", "").get_completions(list(words), incomplete)
-    return [(item.value, item.type, item.help) for item in items]
+    # Click keeps a command's help option from its first use, so "-h" depends on the earlier tests.
+    return [(item.value, item.type, item.help) for item in items if item.value != "-h"]
 
 
 def beginnings(command: click.Command) -> Iterator[list[str]]:
