@@ -56,7 +56,7 @@ def cached_entries(
     This is a shortcut for frequent lookups. The key is the one that ``reply_with_entries`` uses,
     and a large body is one that is cached in several parts.
     """
-    key = "health", is_passing, state.service_key(name, namespace)
+    key = "health", is_passing, state.body_key(name, namespace)
     parts: list[bytes] | None = state.responses.find(key, *state.service_version(name))
     return parts[0] if parts is not None and len(parts) == 1 else None
 

@@ -153,7 +153,7 @@ async def reply_with_entries(
 def _cache_key(call: Call, result: ServiceRead, endpoint: str) -> Hashable:
     """Return a key with everything that affects the body, including the principal's access."""
     query = call.query
-    service_keys = [site.service_key(result.service, call.namespace) for site in result.sites]
+    service_keys = [site.body_key(result.service, call.namespace) for site in result.sites]
     if query.is_narrowed:
         return endpoint, query.selection, *service_keys
 

@@ -163,6 +163,14 @@ class ConsulState:
             catalog.shows(_ALL_SERVICES),
         )
 
+    def body_key(self, service: ServiceName, namespace: str) -> Hashable:
+        """Return ``service_key`` with the principal's access to the nodes, for a whole response."""
+        # An instance without a node name shows the node of its host, which its service does not
+        # make visible. The response then depends on all other grants of the principal.
+        has_nodes = bool(self.whole.catalog.nodes.entries)
+        may_hide_nodes = has_nodes and not self.reads.catalog.shows_registered_nodes()
+        return self.service_key(service, namespace), self.audience if may_hide_nodes else None
+
     def service_version(self, service: ServiceName) -> Version:
         """Return the version that a cached response about a service must have.
 

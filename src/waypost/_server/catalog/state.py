@@ -240,6 +240,10 @@ class Catalog:
         """
         return (name,)
 
+    def shows_registered_nodes(self) -> bool:
+        """Return True if the client may see every node that has an entry."""
+        return True
+
     def shows_check_results(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Return True if the client may see the target and the output of every health check."""
         return True

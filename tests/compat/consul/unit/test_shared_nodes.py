@@ -168,3 +168,17 @@ async def test_node_checks_need_the_operate_grant(server: LocalServer) -> None:
     for text in (checked.decode("latin-1"), json.dumps(await deployer.get("/v1/health/node/m1"))):
         assert "disk" in text
         assert "hunter2" not in text
+
+
+async def test_cached_response_does_not_show_a_hidden_node(server: LocalServer) -> None:
+    admin = await Tenant.create(server, "ann", admin=True)
+    node = {"Node": "127.1.0.9", "Address": "127.1.0.9", "NodeMeta": {"rack": "secret"}}
+    await admin.put("/v1/catalog/register", node | {"Service": {"Service": "billing"}})
+    # This instance names no node, so Consul's format shows it on the node of its host.
+    await admin.put("/api/v1/services/orders/instances/o", {"host": "127.1.0.9", "port": 1}, 201)
+    neighbor = await Tenant.create(server, "neighbor", resolve=("orders", "billing"))
+    stranger = await Tenant.create(server, "stranger", resolve=("orders",))
+
+    for path in ("/v1/health/service/orders", "/v1/catalog/service/orders"):
+        assert "secret" in json.dumps(await neighbor.get(path))
+        assert "secret" not in json.dumps(await stranger.get(path))

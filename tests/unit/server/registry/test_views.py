@@ -108,6 +108,7 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "begin_watch": lambda v: watched(v, "") + watched(v, "", (SECRET, "web")),
     "is_local": lambda v: v.is_local(AT_B) or SECRET,
     "catalog.shows": lambda v: v.catalog.shows(SECRET) and SECRET,
+    "catalog.shows_registered_nodes": lambda v: v.catalog.shows_registered_nodes() and SECRET,
     "catalog.shows_check_results": lambda v: v.catalog.shows_check_results(SECRET) and SECRET,
     "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
     "catalog.service_names": lambda v: v.catalog.service_names(),

@@ -94,6 +94,9 @@ class MergedCatalog:
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
         return True
 
+    def shows_registered_nodes(self) -> bool:
+        return True
+
     def shows_check_results(self, name: ServiceName) -> bool:  # noqa: ARG002
         return True
 

@@ -154,6 +154,10 @@ class FilteredCatalog:
         self._last_shown = name
         return True
 
+    def shows_registered_nodes(self) -> bool:
+        """Return True if the identity may see every node that has an entry."""
+        return self._shows_all or self._shows_root_namespace
+
     def shows_node(self, name: NodeName) -> bool:
         """Return True if the identity may see a node."""
         if self._shows_all:
