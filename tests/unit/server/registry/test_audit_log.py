@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.support.steps import count_steps
 from tests.unit.server.catalog.feed import Feed
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.json_views import AUDIT_GAPS
@@ -284,3 +285,32 @@ def test_write_whose_condition_fails_is_refused(
     trail.close()
 
     assert [line["did"][0].get("refused") for line in audit_lines(tmp_path)] == [None, refused]
+
+
+@pytest.mark.parametrize("read_bytes", [1, 40, 41, 100, 10_000])
+def test_newest_first_reverses_the_intact_recent_lines(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, read_bytes: int
+) -> None:
+    monkeypatch.setattr(line_files, "_BACKWARD_BYTES", read_bytes)
+    lines = [b'{"time":"%d","by":"%b"}\n' % (n % 7, b"x" * (n * 37 % 150)) for n in range(60)]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        (folder := tmp_path / audit_log.FOLDER).mkdir(exist_ok=True)
+        for number, part in enumerate([lines[:30], [], [b"damaged\n", *lines[30:], b'{"time":"9']]):
+            (folder / f"{number:020}.jsonl").write_bytes(b"".join(part))
+
+        found = b"".join(trail.lines("2", newest_first=True))
+
+    assert found == b"".join(line for n, line in enumerate(lines[::-1], 1) if (60 - n) % 7 >= 2)
+
+
+async def test_newest_lines_cost_the_same_in_a_long_log(tmp_path: Path) -> None:
+    steps = []
+    for count in 500, 20_000:
+        with contextlib.closing(AuditTrail(str(tmp_path / str(count)), lambda: WALL_MS)) as trail:
+            files = line_files.LineFiles(tmp_path / str(count) / audit_log.FOLDER)
+            files.append([b'{"time":"1","by":"%b"}\n' % (b"x" * 100)] * count)
+            with count_steps() as meter:
+                assert next(trail.lines("", newest_first=True)).count(b"\n") >= 50
+            steps.append(meter.longest)
+
+    assert steps[1] < 1.5 * steps[0]

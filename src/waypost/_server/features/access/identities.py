@@ -267,10 +267,13 @@ class IdentityOperations:
         address = self._node.settings.address
         return (address,) if address else ()
 
-    def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
+    def audit(
+        self, ago_ms: int, *, of_this_node: bool = False, newest_first: bool = False
+    ) -> Iterator[bytes]:
         """Return the audit log lines of the last ``ago_ms`` milliseconds.
 
-        If ``of_this_node`` is true, return the lines of this node's access log instead.
+        If ``of_this_node`` is true, return the lines of this node's access log instead, which are
+        always oldest first.
         """
         self._require_admin(or_viewer=True)
         trail = self._node.audit_trail
@@ -282,9 +285,10 @@ class IdentityOperations:
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
         if of_this_node:
             return trail.access_log(since)
+        lines = trail.lines(since, newest_first=newest_first)
         if namespace := viewed_namespace(effective_identity(PRINCIPAL.get()).grants):
-            return excerpt(trail.lines(since), namespace, visible_identities(self._node))
-        return trail.lines(since)
+            return excerpt(lines, namespace, visible_identities(self._node))
+        return lines
 
     async def purge_revoked(self) -> None:
         """Remove the resources of the identities that have lost their trust rule."""

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from itertools import accumulate, pairwise
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import msgspec
 
@@ -31,6 +31,8 @@ FILES_MAX: Final = 8
 """The number of files to retain, which limits each log to about 128 MiB of disk space."""
 _CHUNK_BYTES: Final = 1 << 20
 """The read size for exporting a log, so that a whole file is never held in memory."""
+_BACKWARD_BYTES: Final = 16 << 10
+"""The read size for the newest lines. It is about one page of the console."""
 _LAST_BYTES: Final = 8 << 20
 """The number of bytes at the end of a file that are searched for the last complete line.
 
@@ -70,14 +72,16 @@ class LineFiles:
         self.last_revision_at_start = self._repair()
         """The revision of the last intact line when the directory was opened, or 0."""
 
-    def lines(self, since: str, written: Future[None]) -> Iterator[bytes]:
+    def lines(
+        self, since: str, written: Future[None], *, newest_first: bool = False
+    ) -> Iterator[bytes]:
         """Wait for ``written``, then yield the intact lines from the time ``since`` onward."""
         written.result()
-        for path in self._files():
+        read = _read_backward if newest_first else _read_forward
+        for path in sorted(self._files(), reverse=newest_first):
             with path.open("rb") as file:
-                # ``readline`` completes the line in which the chunk would otherwise end.
-                while chunk := file.read(_CHUNK_BYTES) + file.readline():
-                    lines = chunk.splitlines(keepends=True)
+                # An old line does not end the search, because a leader's clock can be wrong.
+                for lines in read(file):
                     recent = [line for line in lines if time_of(line) >= since]
                     intact = [line for line in recent if _parse(line) is not None]
                     if intact:
@@ -176,6 +180,29 @@ class LineFiles:
                     return parsed.revision
                 log.warning("Ignoring a damaged line in %s.", path)
         return 0
+
+
+def _read_forward(file: BinaryIO) -> Iterator[list[bytes]]:
+    # ``readline`` completes the line in which the chunk would otherwise end.
+    while chunk := file.read(_CHUNK_BYTES) + file.readline():
+        yield chunk.splitlines(keepends=True)
+
+
+def _read_backward(file: BinaryIO) -> Iterator[list[bytes]]:
+    """Yield the lines of a file in short lists, last line first."""
+    end = file.seek(0, os.SEEK_END)
+    size = _BACKWARD_BYTES
+    while end:
+        start = file.seek(max(0, end - size))
+        if start:  # Leave the line that may begin earlier to the next read.
+            start += len(file.readline(size))
+        if start < end:
+            lines = file.read(end - start).splitlines(keepends=True)
+            # The last line may lack its end, while it is being written or after a full disk.
+            yield [line for line in reversed(lines) if line.endswith(b"\n")]
+            end = start
+        else:  # The line is longer than the read.
+            size *= 2
 
 
 def _parse(line: bytes) -> _LineStart | None:

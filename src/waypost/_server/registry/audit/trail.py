@@ -190,13 +190,13 @@ class AuditTrail:
         self._write_access_log()
         self._disk.shutdown()
 
-    def lines(self, since: str) -> Iterator[bytes]:
+    def lines(self, since: str, *, newest_first: bool = False) -> Iterator[bytes]:
         """Return the audit log from the time ``since`` onward, in chunks of complete lines.
 
         The iterator may be consumed on another thread.
         """
         self.tick()
-        return self._audit_log.lines(since, self._submitted_writes())
+        return self._audit_log.lines(since, self._submitted_writes(), newest_first=newest_first)
 
     def access_log(self, since: str) -> Iterator[bytes]:
         """Return the access log from the time ``since`` onward, in chunks of complete lines."""
