@@ -7,7 +7,7 @@ The *principal* is the sender of the current request.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from itertools import chain
 from typing import Final, assert_never
 
@@ -48,7 +48,7 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import cooperatively, list_cooperatively, pause
+from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Invalid, Rejected
 from waypost.model import Revision, validate_instance
@@ -101,12 +101,17 @@ class KeyOperations:
                 principal.identity.name, "read-key", principal.protocol, principal.address, key
             )
 
-    async def namespaces(self) -> list[str]:
-        """Return the namespaces with a key that the principal may read, in key order."""
-        namespaces: Iterable[str] = self._node.catalog.keys.namespaces()
+    async def namespaces(self, start: str = "") -> AsyncIterator[str]:
+        """Yield the namespaces with a key that the principal may read, in key order.
+
+        Those whose keys all precede the full key ``start`` may be left out.
+        """
+        namespaces: Iterable[str] = self._node.catalog.keys.namespaces(start)
         principal = PRINCIPAL.get()
         if principal is None or not principal.is_limited or principal.identity.grants.admin:
-            return await list_cooperatively(namespaces)
+            async for namespace in cooperatively(namespaces):
+                yield namespace
+            return
 
         # This avoids the principal's view, which would count the keys as being in use.
         identity = principal.identity
@@ -114,14 +119,12 @@ class KeyOperations:
         if not any(pattern.startswith(ANY_NAMESPACE) for pattern in patterns):
             namespaces = [identity.grants.namespace] if patterns else []
 
-        readable = list[str]()
         async for namespace in cooperatively(namespaces):
             chunks = self._node.catalog.keys.chunks_under(full_key("", namespace))
             async for chunk in cooperatively(chunks):
                 if any(may(identity, ReadKey(pair.key)) for pair in chunk):
-                    readable.append(namespace)
+                    yield namespace
                     break
-        return readable
 
     def holder_of(self, pair: Pair) -> LockHolder | None:
         """Describe who has locked a readable key, if the principal may see that identity."""

@@ -1,7 +1,6 @@
 """Handlers for the web console's static files and its diagnostic and admin endpoints."""
 
 import asyncio
-from collections import deque
 from datetime import UTC, datetime
 from functools import cache
 from itertools import chain, islice
@@ -40,7 +39,7 @@ from waypost.model._limits import WEIGHT_MAX
 LISTED_MAX: Final = 200
 """The maximum number of keys, agents or audit entries per response, which keeps it small."""
 AUDIT_OFFSET_MAX: Final = 10_000
-"""The number of audit entries that can be skipped. The node holds the skipped ones in memory."""
+"""The number of audit entries that can be skipped. The node has to read the skipped ones."""
 _AUDIT_PERIOD_MS: Final = 86_400_000
 """The console shows the audit entries of the last day."""
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
@@ -174,7 +173,7 @@ async def overview(call: Call) -> Response:
         status, limit, name, filters, offset, order, _namespace(call)
     )
     if limit:  # A namespace may have keys, but no service.
-        of_keys = (namespace or "/" for namespace in await call.features.keys.namespaces())
+        of_keys = [namespace or "/" async for namespace in call.features.keys.namespaces()]
         namespaces = sorted({*report.namespaces, *of_keys})[:NAMESPACES_MAX]
         report = msgspec.structs.replace(report, namespaces=namespaces)
     return json_response(report)
@@ -347,9 +346,7 @@ async def audit(call: Call) -> Response:
     if not call.registry.status().data_dir:  # The audit log is only kept on disk.
         return json_response(AuditResponse([]))
 
-    chunks = call.features.identities.audit(_AUDIT_PERIOD_MS)
+    chunks = call.features.identities.audit(_AUDIT_PERIOD_MS, newest_first=True)
     lines = chain.from_iterable(chunk.splitlines() for chunk in chunks)
-    # A deque with a maximum length reads the whole log, and keeps only its last lines.
-    last = await asyncio.to_thread(deque[bytes], lines, offset + limit)
-    views = islice(reversed(last), offset, None)
+    views = await asyncio.to_thread(list[bytes], islice(lines, offset, offset + limit))
     return response_of(await json_array(views, b'{"lines":[', b"]}"), b"application/json", [])

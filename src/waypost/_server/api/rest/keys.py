@@ -72,20 +72,18 @@ async def list_keys(call: Call) -> Response:
 
     after = call.query.one("after")
     if call.query.one("namespace") == _ALL_NAMESPACES:
-        namespaces = await keys.namespaces()
+        namespaces = keys.namespaces(after)
     else:
-        namespaces = [_namespace(call)]
-        after = full_key(after, namespaces[0])
+        namespaces = cooperatively([_namespace(call)])
+        after = full_key(after, _namespace(call))
     limit = min(call.query.number("limit", LISTED_MAX), LISTED_MAX)
 
     views = list[KeyView]()
-    async for namespace in cooperatively(namespaces):
+    async for namespace in namespaces:
         prefix = full_key(call.query.one("prefix"), namespace)
         keys.note_read(prefix)
-        async for chunk in cooperatively(call.reads.catalog.keys.chunks_under(prefix)):
+        async for chunk in cooperatively(call.reads.catalog.keys.chunks_under(prefix, after)):
             for pair in chunk:
-                if pair.key <= after:
-                    continue
                 if len(views) == limit:
                     return json_response(KeysResponse(views, has_more=True))
                 views.append(_view(call, pair, is_whole=False))

@@ -116,23 +116,27 @@ class KeyTable:
         """Iterate over the pairs whose keys start with ``prefix``, in key order."""
         return chain.from_iterable(self.chunks_under(prefix))
 
-    def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
-        """Return the pairs under a prefix in short lists, which later changes do not affect."""
+    def chunks_under(self, prefix: str, after: str = "") -> Iterable[list[Pair]]:
+        """Return the pairs under a prefix in short lists, which later changes do not affect.
+
+        The keys up to and including ``after`` are left out.
+        """
         parts: list[list[Pair]] = []
-        for number in range(self._first_chunk_for(prefix), len(self._chunks)):
+        for number in range(self._first_chunk_for(max(prefix, after)), len(self._chunks)):
             chunk = self._chunks[number]
             low, high = _range_under(chunk, prefix)
+            if after:
+                low = bisect_right(chunk, after, low, high, key=_key_of)
             parts.append(chunk[low:high])
             if high < len(chunk):  # A key beyond the prefix follows, so no later chunk matches.
                 break
         return parts
 
-    def namespaces(self) -> Iterator[str]:
-        """Yield the namespaces that have keys, in key order. "" stands for no namespace.
+    def namespaces(self, start: str = "") -> Iterator[str]:
+        """Yield the namespaces that have keys from ``start`` onward, in key order.
 
-        The table may change during the iteration.
+        "" stands for no namespace. The table may change during the iteration.
         """
-        start = ""
         while (key := self._first_key_from(start)) is not None:
             namespace = key.partition("/")[0]
             yield namespace

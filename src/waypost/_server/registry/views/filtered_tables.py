@@ -210,9 +210,9 @@ class FilteredKeys:
         self._needs.add(READ_KEYS, prefix)
         return (pair for pair in self._whole.under(prefix) if self._shows(pair.key))
 
-    def chunks_under(self, prefix: str) -> Iterable[list[Pair]]:
+    def chunks_under(self, prefix: str, after: str = "") -> Iterable[list[Pair]]:
         self._needs.add(READ_KEYS, prefix)
-        chunks = self._whole.chunks_under(prefix)
+        chunks = self._whole.chunks_under(prefix, after)
         return ([pair for pair in chunk if self._shows(pair.key)] for chunk in chunks)
 
     def revision_under(self, prefix: str) -> Revision:

@@ -2,11 +2,15 @@
 
 from typing import Any
 
+import pytest
+
 from tests.support.nodes import LocalServer, running_server
+from tests.support.steps import count_steps
 from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._protocol.native.commands import OpenLockSession, PutKey
+from waypost._server.runtime import scheduler
 
 
 async def read(server: LocalServer, name: str, path: str, status: int = 200) -> Any:
@@ -43,6 +47,26 @@ async def test_all_namespaces_are_those_with_a_readable_key() -> None:
 
         await read(server, "own", "keys?key=other", 403)
         await read(server, "own", "keys?key=k&namespace=a0", 403)
+
+
+@pytest.mark.parametrize(("pattern", "query"), [("n{}/k", "namespace=*&"), ("/k{}", "")])
+async def test_a_page_in_the_middle_does_not_visit_the_other_keys(
+    pattern: str, query: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = [pattern.format(number) for number in range(10_000, 16_000)]
+    path = f"keys?{query}limit=5&after={keys[4_000].removeprefix('/')}"
+    async with running_server() as server:
+        for first in range(0, len(keys), 500):
+            await server.registry.write([PutKey(key, b"") for key in keys[first : first + 500]])
+        await enforce(server, {"reader": Grants(keys_read=("*",) if not query else ("*/k",))})
+        await read(server, "reader", path)
+        monkeypatch.setattr(scheduler.Scheduler, "has_time", lambda _: True)
+
+        with count_steps() as meter:
+            page = await read(server, "reader", path)
+
+    assert ["{namespace}/{key}".format(**each) for each in page["keys"]] == keys[4_001:4_006]
+    assert meter.longest < 2 * len(keys)
 
 
 async def test_lock_holder_from_another_namespace_is_hidden() -> None:
