@@ -27,8 +27,8 @@ from zlib import crc32
 import msgspec
 import zstandard
 
-from waypost._server.catalog.rows import Row, key_of, unpack
-from waypost.model import Change, ChangeKind, Revision, ServiceName
+from waypost._server.catalog.rows import Row, key_of, pack, unpack
+from waypost.model import Change, ChangeKind, InstanceId, Revision, ServiceName
 
 CHANGES_MAX: Final = 100_000
 """The number of changes to keep in the history.
@@ -267,12 +267,16 @@ class History:
             return self.latest[earlier_count - 1].revision
         return max((block.revision for block in self.blocks if block.at_ms < at_ms), default=0)
 
-    def backwards(self, service: ServiceName, before: Revision) -> Iterator[EntryChanges]:
+    def backwards(
+        self, service: ServiceName, before: Revision, instance_id: InstanceId = ""
+    ) -> Iterator[EntryChanges]:
         """Yield the entries before a revision, newest first.
 
-        The history may be modified during the iteration. If ``service`` is not empty, the changes
-        of other services may be omitted.
+        The history may be modified during the iteration. If ``service`` or ``instance_id`` is not
+        empty, the changes of other services or instances may be omitted.
         """
+        # In a row, the id directly follows the service.
+        part = b"".join(pack(name) for name in (service, instance_id) if name)
         blocks = list(self.blocks)
         checksum = _checksums([service]) if service else b""  # Every block contains b"".
         yield from (entry for entry in self.latest[::-1] if entry.revision < before)
@@ -282,8 +286,8 @@ class History:
         for block in reversed(blocks[: newest + 1]):
             if checksum not in block.services:
                 continue
-            if service:
-                entries = _entries_mentioning(service, block)
+            if part:
+                entries = _entries_mentioning(zstandard.decompress(block.entries), [part])
             else:
                 entries = reversed(_decompress(block.entries))
             yield from (entry for entry in entries if entry.revision < before)
@@ -300,14 +304,14 @@ class History:
         blocks = list(self.blocks)
         missing = {service: set(of_service) for service, of_service in keys.items()}
         checksums = {service: _checksums([service]) for service in keys}
-        yield _take_last_rows(self.latest, missing, before)
+        yield _take_last_rows(reversed(self.latest), missing, before)
 
         newest = bisect_left(blocks, before, key=attrgetter("revision"))
         for block in reversed(blocks[: newest + 1]):
             if not missing:
                 return
             wanted = [missing[name] for name in missing if checksums[name] in block.services]
-            entries = _entries_if_any(wanted, block) if wanted else []
+            entries = _entries_with_keys(wanted, block) if wanted else []
             yield _take_last_rows(entries, missing, before)
 
     def blocks_after(self, revision: Revision, service: ServiceName = "") -> list[Block]:
@@ -331,21 +335,20 @@ def _decompress(entries: bytes) -> list[EntryChanges]:
     return _decode_entries(zstandard.decompress(entries))
 
 
-def _entries_if_any(keys: list[set[bytes]], block: Block) -> list[EntryChanges]:
-    """Return a block's entries, or none if a quick search shows that it has none of the keys."""
+def _entries_with_keys(keys: list[set[bytes]], block: Block) -> Iterable[EntryChanges]:
+    """Return at least the changes of some instances in a block, newest first."""
     packed = zstandard.decompress(block.entries)
-    is_quick = sum(map(len, keys)) <= _SEARCHED_MAX
-    if is_quick and not any(key in packed for of_service in keys for key in of_service):
-        return []
-    return _decode_entries(packed)
+    if sum(map(len, keys)) > _SEARCHED_MAX:
+        return reversed(_decode_entries(packed))
+    return _entries_mentioning(packed, [key for of_service in keys for key in of_service])
 
 
 def _take_last_rows(
-    entries: list[EntryChanges], missing: dict[ServiceName, set[bytes]], before: Revision
+    newest_first: Iterable[EntryChanges], missing: dict[ServiceName, set[bytes]], before: Revision
 ) -> dict[bytes, Row]:
     """Return the last rows before a revision by key, and remove their keys from ``missing``."""
     found = dict[bytes, Row]()
-    for entry in reversed(entries):
+    for entry in newest_first:
         if entry.revision >= before:
             continue
         for service, _, _, row in reversed(entry.changes):
@@ -357,32 +360,36 @@ def _take_last_rows(
     return found
 
 
-def _entries_mentioning(service: ServiceName, block: Block) -> Iterator[EntryChanges]:
-    """Yield a block's entries that mention the service, newest first.
+def _entries_mentioning(packed: bytes, parts: list[bytes]) -> Iterator[EntryChanges]:
+    """Yield the entries of a decompressed block, newest first, with the changes that have a part.
 
-    To save time, only entries whose raw bytes contain the service name are decoded. This is about
-    five times faster than decoding the whole block.
+    To save time, only changes whose raw bytes contain one of ``parts`` are decoded. If there is
+    none, the oldest entry is yielded without changes, so that the caller can pause or stop.
     """
-    name = msgspec.msgpack.encode(service)
-    for entry in _items_with(name, zstandard.decompress(block.entries)):
+    for entry in _items_with(parts, packed) or _split_array(packed)[:1]:
         revision, at_ms, wall_ms, changes = _split_entry(entry)
-        mentioning = list(map(_decode_change, _items_with(name, bytes(changes))))
+        mentioning = list(map(_decode_change, _items_with(parts, bytes(changes))))
         # ``_items_with`` goes backward, so restore the order of the changes within the entry.
         yield EntryChanges(revision, at_ms, wall_ms, mentioning[::-1])
 
 
-def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:
-    """Yield the items of a MessagePack array whose bytes contain ``part``, last item first."""
+def _items_with(parts: list[bytes], packed: bytes) -> list[msgspec.Raw]:
+    """Return the items of a MessagePack array whose bytes contain a part, last item first."""
+    if not (parts := [part for part in parts if part in packed]):
+        return []
     items = _split_array(packed)
     header_size = len(packed) - sum(map(len, items))
     starts = list(accumulate(map(len, items), initial=header_size))
 
-    # Search backward. After each match, continue before the item that contains it.
-    position = packed.rfind(part, header_size)
-    while position >= 0:
-        index = bisect_right(starts, position) - 1
-        yield items[index]
-        position = packed.rfind(part, header_size, starts[index])
+    indexes = set[int]()
+    for part in parts:
+        # Search backward. After each match, continue before the item that contains it.
+        end = len(packed)
+        while (position := packed.rfind(part, header_size, end)) >= 0:
+            index = bisect_right(starts, position) - 1
+            indexes.add(index)
+            end = starts[index]
+    return [items[index] for index in sorted(indexes, reverse=True)]
 
 
 def _checksums(services: Iterable[ServiceName]) -> bytes:

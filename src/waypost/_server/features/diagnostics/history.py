@@ -68,7 +68,7 @@ async def changes_of(
     before = request.before or history.revision + 1
     next_before = 0
     is_complete = True
-    async for entry in cooperatively(history.backwards(request.service, before)):
+    async for entry in cooperatively(history.backwards(request.service, before, request.id)):
         if _time_ms(entry) < request.time_ms:
             break  # The remaining changes are older than requested, so this is the last page.
 

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from tests.support.steps import count_steps
 from waypost._cli.history import rows_of
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import (
@@ -26,6 +27,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.diagnostics.history import changes_of, service_at
+from waypost._server.runtime import scheduler
 from waypost.errors import Invalid, TooOld
 from waypost.model import Instance
 
@@ -147,8 +149,34 @@ async def test_past_state_has_the_split_of_its_time() -> None:
     assert await versions(35) == ["3"]
 
 
-@given(LOGS, st.sampled_from(["", "a"]), st.integers(1, 5), st.integers(0, 9))
-async def test_pages_contain_each_change_once(log: list, name: str, limit: int, since: int) -> None:
+@pytest.mark.parametrize("wanted", [Inspect("history", "a", "i0"), Inspect("history", limit=1)])
+async def test_a_page_skips_the_changes_of_other_instances(
+    wanted: Inspect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(scheduler.Scheduler, "has_time", lambda _: True)  # One stall is all steps.
+    catalog, count = Catalog(), 5_000
+    instances = [Instance("a", f"i{number}", "h", 1) for number in range(count)]
+    batches = [instances[first : first + 500] for first in range(0, count, 500)]
+    for index, batch in enumerate([*batches, [replace(instances[0], port=2)]], 1):
+        apply_entry(catalog, index, LogBatch(index, [list(map(Register, batch))], [], index))
+
+    with count_steps() as meter:
+        page = await changes_of(catalog.history, wanted, bool, bool)
+
+    assert Difference("port", "1", "2") in page.changes[0].differences
+    assert meter.longest < count / 5
+
+
+@given(
+    LOGS,
+    st.sampled_from(["", "a"]),
+    st.sampled_from(["", "b"]),
+    st.integers(1, 5),
+    st.integers(0, 9),
+)
+async def test_pages_contain_each_change_once(
+    log: list, name: str, instance_id: str, limit: int, since: int
+) -> None:
     catalog, applied, changes = Catalog(History(changes_max=2_500)), [], []
     for index, commands in enumerate(log, 1):
         applied += apply_entry(
@@ -157,7 +185,7 @@ async def test_pages_contain_each_change_once(log: list, name: str, limit: int, 
     before = len(log) + 1
     while before:
         page = await changes_of(
-            catalog.history, Inspect("history", name, "", since, before, limit), bool, bool
+            catalog.history, Inspect("history", name, instance_id, since, before, limit), bool, bool
         )
         changes += [(each.revision, each.kind, each.instance.id) for each in page.changes]
         before = page.before
@@ -165,7 +193,7 @@ async def test_pages_contain_each_change_once(log: list, name: str, limit: int, 
     assert changes[::-1] == [
         (each.revision, each.kind, each.record.instance.id)
         for each in applied
-        if each.revision >= since
+        if each.revision >= since and instance_id in ("", each.record.instance.id)
     ]
 
 
