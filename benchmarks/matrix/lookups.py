@@ -36,7 +36,7 @@ _QUERIES = {
     "A of the big service": "big.service.consul A",
 }
 _PAGES_OF_DATA = {
-    "Overview": "overview?limit=50",
+    "Overview, after a change of the big service": "overview?limit=50",
     "Cluster": "cluster",
     "Audit log": "audit?limit=50",
     "History with differences": "history?limit=50",
@@ -236,6 +236,11 @@ def _busy_node(bench: Bench, size: int) -> Api:
 def console(bench: Bench, size: int) -> Iterator[Row]:
     """The console's requests, search, history and metrics, with N services that get calls."""
     node = _busy_node(bench, size)
+    # A page has whole writes, so the latest ones must be as small at every size.
+    for item in catalog(size)[size:][:: max(1, size // 60)]:
+        node.register([item | {"version": "3"}])
+    overview = partial(node.get, "/api/v1/overview?limit=50")
+    yield Row("Overview, unchanged", overview, [node.pid])
     for name, path in _PAGES_OF_DATA.items():
         yield Row(name, partial(node.get, f"/api/v1/{path}"), [node.pid], before=node.change)
     for name, path in _WHOLE_DATA.items():
