@@ -311,7 +311,7 @@ class History:
             if not missing:
                 return
             wanted = [missing[name] for name in missing if checksums[name] in block.services]
-            entries = _entries_with_keys(wanted, block) if wanted else []
+            entries = _entries_with_keys(wanted, block) if wanted else ()
             yield _take_last_rows(entries, missing, before)
 
     def blocks_after(self, revision: Revision, service: ServiceName = "") -> list[Block]:

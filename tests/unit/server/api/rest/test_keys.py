@@ -50,7 +50,7 @@ async def test_all_namespaces_are_those_with_a_readable_key() -> None:
 
 
 @pytest.mark.parametrize(("pattern", "query"), [("n{}/k", "namespace=*&"), ("/k{}", "")])
-async def test_a_page_in_the_middle_does_not_visit_the_other_keys(
+async def test_page_in_the_middle_does_not_visit_the_other_keys(
     pattern: str, query: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys = [pattern.format(number) for number in range(10_000, 16_000)]

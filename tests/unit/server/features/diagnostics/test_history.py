@@ -150,7 +150,7 @@ async def test_past_state_has_the_split_of_its_time() -> None:
 
 
 @pytest.mark.parametrize("wanted", [Inspect("history", "a", "i0"), Inspect("history", limit=1)])
-async def test_a_page_skips_the_changes_of_other_instances(
+async def test_page_skips_the_changes_of_other_instances(
     wanted: Inspect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scheduler.Scheduler, "has_time", lambda _: True)  # One stall is all steps.
