@@ -37,6 +37,7 @@ def restore_libraries() -> Iterator[None]:
         *(aiohttp.client, aiohttp.ClientSession, requests.adapters.HTTPAdapter),
         *(httpx.HTTPTransport, httpx.AsyncHTTPTransport),
         *(httpx2.HTTPTransport, httpx2.AsyncHTTPTransport),
+        *(httpx, httpx._api, httpx2, httpx2._api),
         *(urllib3.HTTPConnectionPool, urllib3.PoolManager, urllib3.ProxyManager),
         *(urllib.request, urllib.request.AbstractHTTPHandler),
     ]
@@ -143,6 +144,45 @@ async def test_client_with_an_adapter_is_balanced_once(name: str) -> None:
             assert (await call("GET", URL)).status == 200
 
     assert len(reports) == 1
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+async def test_httpx_functions_load_no_certificates_for_a_service(
+    library: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create = unittest.mock.Mock(wraps=library.create_ssl_context)
+    monkeypatch.setattr(library, "create_ssl_context", create)
+    monkeypatch.setattr(library._transports.default, "create_ssl_context", create)
+
+    def count_loads(url: str) -> int:
+        create.reset_mock()
+        library.get(url).raise_for_status()
+        library.request("GET", url=library.URL(url)).raise_for_status()
+        with library.stream("GET", url) as response:
+            response.raise_for_status()
+        return sum(call.kwargs.get("verify", True) is True for call in create.call_args_list)
+
+    async with orders() as group:
+        patch()
+        assert await asyncio.to_thread(count_loads, URL) == 0
+        other = f"http://127.0.0.1:{group.ports[0]}/orders.waypost"
+        assert await asyncio.to_thread(count_loads, other) == 3
+
+
+@pytest.mark.parametrize("library", [httpx, httpx2])
+async def test_httpx_functions_verify_with_the_default_certificates(
+    library: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca, server = certified("orders.waypost", tmp_path)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(server)
+    monkeypatch.setenv("SSL_CERT_FILE", str(ca))
+
+    async with orders(count=1, tls=tls):
+        patch()
+        assert (await asyncio.to_thread(library.get, URL)).status_code == 200
+        with pytest.raises(library.ConnectError, match="CERTIFICATE_VERIFY_FAILED"):
+            await asyncio.to_thread(library.get, URL, trust_env=False)
 
 
 async def test_urllib_repeats_only_an_unsent_post() -> None:

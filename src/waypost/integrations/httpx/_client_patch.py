@@ -4,9 +4,11 @@ The patch is on the libraries' network transports, which custom transports exten
 first request to a service, a transport gets an *adapter*, which is a load-balancing transport with
 the same settings. The transport stores the adapter in an attribute, and closes it when it is closed
 itself.
+
+The functions that need no client, such as ``httpx.get``, are patched too, but only for speed.
 """
 
-from functools import wraps
+from functools import cache, partial, wraps
 from typing import Any, Final
 
 from waypost.integrations._client_patches import (
@@ -55,6 +57,32 @@ def install(module: Any, registry: Any) -> None:
     async_class.__aexit__ = _also_closing_async_adapter(async_class.__aexit__)
     sync_class.handle_request = handle_request
     async_class.handle_async_request = handle_async_request
+
+    for name in "request", "stream":
+        original = getattr(module._api, name)
+        replacement = _deferring_certificates(original, module)
+        setattr(module._api, name, replacement)  # ``get`` and the others look ``request`` up here.
+        if getattr(module, name) is original:
+            setattr(module, name, replacement)
+
+
+def _deferring_certificates(original: Any, module: Any) -> Any:
+    """Make a call to a service load the default certificates only if a connection needs them.
+
+    ``original`` creates a client for one request, and loading them is 95% of such a call's cost.
+    """
+
+    @wraps(original)
+    def call(method: Any, url: Any, **options: Any) -> Any:
+        is_default = options.get("verify", True) is True and not options.get("cert")
+        if is_default and ".waypost" in str(url).lower() and is_service(module.URL(url).host):
+            from waypost.integrations.httpx._deferred_context import DeferredContext
+
+            create = partial(module.create_ssl_context, trust_env=options.get("trust_env", True))
+            options["verify"] = DeferredContext(cache(create))
+        return original(method, url, **options)
+
+    return call
 
 
 def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any) -> Any:
