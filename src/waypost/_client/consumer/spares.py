@@ -30,7 +30,11 @@ _ACCEPTED_LINE: Final = ACCEPTED + b"\n"
 RECORD_BYTES: Final = 16 << 10
 """The maximum payload of a TLS record, and therefore of one read."""
 _FRAME_BYTES: Final = 4 * RECORD_BYTES - HEADER.size
-"""The most data in a frame that this side sends. The copy of such a frame stays in the cache."""
+"""The most data in a frame from ``frames_of``. The copy of such a frame stays in the cache."""
+_BLOCKING_FRAME_BYTES: Final = 1 << 30
+"""The most data in a frame from a ``Use``. The proxy passes a long frame on without copying it."""
+_FIRST_BYTES: Final = RECORD_BYTES - HEADER.size
+"""The data that fits into the TLS record in which a frame begins."""
 _SWEEP_S: Final = 0.25
 """The interval of the checks of the spares, and the time that the peer has to end a closed use."""
 _REFUSED_S: Final = 5.0
@@ -359,10 +363,15 @@ class Use:
     def send(self, data: Any) -> int:
         self._unfinished_writes += 1
         sock = self._open_tls().sock
-        for frame in frames_of(data):
-            sock.sendall(frame)
+        view = memoryview(data).cast("B") if len(data) else b""
+        for start in range(0, len(view), _BLOCKING_FRAME_BYTES):
+            part = view[start : start + _BLOCKING_FRAME_BYTES]
+            # Only the record with the header needs a copy.
+            sock.sendall(HEADER.pack(len(part)) + part[:_FIRST_BYTES])
+            if len(part) > _FIRST_BYTES:
+                sock.sendall(part[_FIRST_BYTES:])
         self._unfinished_writes -= 1
-        return memoryview(data).nbytes
+        return len(view)
 
     sendall = send
 
@@ -380,7 +389,7 @@ class Use:
 
     def makefile(self, _mode: str = "rb") -> io.BufferedReader:
         self._files += 1
-        return io.BufferedReader(_Reader(self))
+        return io.BufferedReader(_Reader(self), RECORD_BYTES)
 
     def shutdown(self, how: int) -> None:
         self._unfinished_writes += 1

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 from math import inf
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -75,6 +76,25 @@ async def test_calls_share_one_handshake(caller: Caller) -> None:
     for _ in range(5):
         await caller.call()
 
+    assert caller.opened == 1
+
+
+@pytest.mark.parametrize("size", [16_380, 16_381, 250_000])
+async def test_large_write_arrives_whole_and_leaves_a_spare(
+    caller: Caller, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_BLOCKING_FRAME_BYTES", 100_000)
+    data = Random(1).randbytes(size)
+    use, program = await caller.open()
+
+    sending = asyncio.create_task(asyncio.to_thread(use.send, data))
+    received = b""
+    while len(received) < size and (part := await receive(program)):
+        received += part
+
+    assert (await sending, received) == (size, data)
+    await caller.finish(use, program)
+    await caller.call()
     assert caller.opened == 1
 
 
