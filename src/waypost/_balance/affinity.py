@@ -51,6 +51,10 @@ def distance(fraction: float) -> float:
     return -log(1 - fraction)
 
 
+def _row_of(name: str) -> bytes:
+    return shake_128(digest_of(name)).digest(_COLUMNS)
+
+
 class Ranking:
     """The order in which each key prefers a fixed set of instances.
 
@@ -66,15 +70,28 @@ class Ranking:
     through the levels in ascending order, and usually hashes only a few instances.
     """
 
-    def __init__(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
+    def __init__(
+        self, endpoints: tuple[TrackedEndpoint, ...], previous: "Ranking | None" = None
+    ) -> None:
+        """Rank the instances, and hash only the names that the ``previous`` ranking lacks."""
         self.weights = {endpoint: endpoint.weight for endpoint in endpoints}
         self.names = {endpoint: lasting_name(endpoint.instance) for endpoint in endpoints}
         self._endpoints = endpoints
         self._heaviest = max(self.weights.values(), default=1.0)
+        self._is_large = len(endpoints) > len(_LEVELS) // 4
 
-        rows = [shake_128(digest_of(name)).digest(_COLUMNS) for name in self.names.values()]
-        self._table = b"".join(rows)
+        known = previous._rows_by_name() if previous else {}
+        self._table = b"".join([known.get(name) or _row_of(name) for name in self.names.values()])
         """One row of pseudorandom bytes for each instance."""
+        self._columns: dict[int, bytes] = {}
+        """The used columns of a large table. Gathering one misses the CPU's cache for each row."""
+
+    def _rows_by_name(self) -> dict[str, memoryview]:
+        table = memoryview(self._table)
+        return {
+            name: table[index * _COLUMNS : (index + 1) * _COLUMNS]
+            for index, name in enumerate(self.names.values())
+        }
 
     def is_current(self, endpoints: tuple[TrackedEndpoint, ...]) -> bool:
         """Return True if a new ranking of these instances would equal this one."""
@@ -90,7 +107,11 @@ class Ranking:
         """Return each instance's level for a key, as one byte per instance."""
         # The key selects one column of the table, which has a byte for each instance.
         column_index = int.from_bytes(digest[:4]) % _COLUMNS
-        column = self._table[column_index::_COLUMNS]
+        column = self._columns.get(column_index)
+        if column is None:
+            column = self._table[column_index::_COLUMNS]
+            if self._is_large:
+                self._columns[column_index] = column
 
         # Many keys share a column, and would all rank the instances alike. The key therefore also
         # selects an offset, which is added to every byte, modulo 256. ``translate`` does that by
@@ -104,8 +125,7 @@ class Ranking:
         levels = self._levels_for(digest)
 
         # Sorting pays off only if most levels have no instance.
-        is_large = len(levels) > len(_LEVELS) // 4
-        ascending_levels = _LEVELS if is_large else sorted(set(levels))
+        ascending_levels = _LEVELS if self._is_large else sorted(set(levels))
 
         # The score and the index of each instance that has been hashed, but not yet yielded.
         heap: list[tuple[float, int]] = []

@@ -93,7 +93,7 @@ class Group:
             return ranking
 
         if not ranking.is_current(endpoints):
-            ranking = Ranking(endpoints)
+            ranking = Ranking(endpoints, previous=ranking)
         self._cached_ranking = endpoints, ranking
         return ranking
 

@@ -5,6 +5,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Iterable
 from itertools import product
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
@@ -262,6 +263,21 @@ def test_pick_by_key_reports_no_comparison() -> None:
 def test_key_requires_the_affinity_policy() -> None:
     with pytest.raises(Invalid, match="policy='affinity'"):
         Pool("random", random=Random(1).random, clock=lambda: 0).pick("alice")
+
+
+def test_change_hashes_only_the_new_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    records = [record(f"i{number}") for number in range(200)]
+    consumer = Consumer(records)
+    consumer.homes()
+    records = [record("a"), *records[:50], *records[60:]]
+    expected = Consumer(records).homes()
+    row_of = Mock(wraps=affinity._row_of)
+    monkeypatch.setattr(affinity, "_row_of", row_of)
+
+    consumer.pool.replace(records)
+
+    assert consumer.homes() == expected
+    row_of.assert_called_once_with("a")
 
 
 def simulate(
