@@ -261,12 +261,13 @@ class Reconciler:
         yield from report_unwritable(service.prepared, service.others)
 
         wanted = select_wanted(service.prepared, service.others)
-        for key, (stored, copy) in wanted.items():
+        for key, each in wanted.items():
+            stored = each.stored
             present = service.copies.get(key)
             if present is None:
-                yield SyncStep("add", stored, f"it exists only in {self._source.name}", copy)
+                yield SyncStep("add", stored, f"it exists only in {self._source.name}", each.copy)
             elif present != stored:
-                yield SyncStep("update", stored, _what_differs(present, stored), copy)
+                yield SyncStep("update", stored, _what_differs(present, stored), each.copy)
 
         unwanted = sorted(service.copies.keys() - wanted.keys())
         yield from self._removals(service, unwanted, delay_s, now_s)

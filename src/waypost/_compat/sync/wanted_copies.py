@@ -9,7 +9,7 @@ the copies that would collide with each other or with the target's other entries
 """
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -62,7 +62,7 @@ class PreparedCopy(msgspec.Struct, frozen=True, gc=False):
     """The reason why the target cannot store the copy, or "" if it can."""
 
 
-class WantedCopy(NamedTuple):
+class WantedCopy(msgspec.Struct, frozen=True, gc=False):
     """A copy that the target registry should contain."""
 
     stored: BackendEntry
