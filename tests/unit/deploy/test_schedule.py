@@ -1,11 +1,14 @@
 """Tests for services that are released together, and for ``--now``."""
 
+from unittest.mock import patch
+
 import pytest
 
 from tests.unit.deploy.fleet import CANARY_STEP_S, Fleet
 from tests.unit.deploy.host import LATE_S, SLOW_S
 from tests.unit.deploy.outcomes import record_of, started
 from tests.unit.deploy.tables import database, job, service, worker
+from waypost._protocol.native.diagnostics import RecentCalls
 
 CANARY_S = 2 * CANARY_STEP_S
 SHOP = service("web", calls=["api"]) + service("api") + service("ads")
@@ -47,7 +50,25 @@ def test_wave_shares_one_start_and_needs_no_reload_for_it(fleet: Fleet) -> None:
         "shop-api@r2-1.service shop-ads@r2-1.service",
         "shop-web@r2-1.service",
     ]
-    assert operations.count("systemctl daemon-reload") == 5  # Three acceptances and two cleanups.
+    assert operations.count("systemctl daemon-reload") == 4  # Two waves and two cleanups.
+
+
+def test_wave_is_accepted_without_a_service_that_has_just_crashed(fleet: Fleet) -> None:
+    fleet.install("r1", SHOP)
+    fleet.release("r2", SHOP)
+    calls = fleet.registry.calls
+
+    async def crash_after_verdict(name: str) -> RecentCalls | None:
+        if name == "ads":
+            [unit] = [unit for unit in fleet.m1.states if unit.startswith("shop-ads@r2")]
+            fleet.m1.states[unit] = "failed"
+        return await calls(name)
+
+    with patch.object(fleet.registry, "calls", crash_after_verdict):
+        assert not fleet.deploy("r2")
+
+    assert "ads r2: failed. It exited with code 3 on m1." in fleet.output
+    assert fleet.m1.booted == fleet.running["m1"] == ["ads r1", "api r2", "web r1"]
 
 
 def test_removed_services_drain_together_but_before_their_callees(fleet: Fleet) -> None:

@@ -253,23 +253,27 @@ class Installation:
             self._protect_ports()
             self.trials.start_prepared()
 
-    def accept(self, name: str) -> AcceptedVersion:
-        """Make a trial permanent, and begin to stop the program's other units."""
-        version = self.trials.write_permanent_units(name)
-        self.accepted.save_unit_if_paused(name, version)
+    def accept(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
+        """Make some trials permanent, and begin to stop the other units of their programs."""
+        versions = {name: self.trials.write_permanent_units(name) for name in names}
+        for name, version in versions.items():
+            self.accepted.save_unit_if_paused(name, version)
 
         # The user has just copied the folder here. The next boot needs it, so write it to disk.
-        host.run("sync", "--file-system", version.folder)
-        self._confirm_accepted(name, version)
+        host.run("sync", "--file-system", *sorted({each.folder for each in versions.values()}))
+        for name, version in versions.items():
+            self._confirm_accepted(name, version)
 
-        self.files.enable(self.files.target(name))
-        self.accepted.write_target(name, version)
-        self.trials.end_as_accepted(name)
+        self.files.enable([self.files.target(name) for name in names])
+        for name, version in versions.items():
+            self.accepted.write_target(name, version)
+        self.trials.end_as_accepted(names)
 
         reload_units()
-        self._stopper.begin_stop(self.leftovers.prepare_removal(name))
-        self.accepted.start([name])
-        return version
+        replaced = [unit for name in names for unit in self.leftovers.prepare_removal(name)]
+        self._stopper.begin_stop(replaced)
+        self.accepted.start(names)
+        return versions
 
     def suspend(self, name: str) -> None:
         """Begin to stop a program that moves to another machine. Its units stay accepted."""

@@ -218,9 +218,9 @@ class Machine:
         """Return the last lines that a replica on trial has logged."""
         return self._installation.trials.last_output(name)
 
-    def accept(self, name: str) -> AcceptedVersion:
-        """Make a trial permanent, and begin to stop the old version."""
-        return self._installation.accept(name)
+    def accept(self, names: list[str]) -> dict[str, AcceptedVersion]:
+        """Make some trials permanent, and begin to stop the old versions."""
+        return self._installation.accept(names)
 
     # Inspecting the accepted versions
 
@@ -235,9 +235,9 @@ class Machine:
         """Return True if a replica has only just started, and has not crashed since."""
         return unit_health.is_starting(self._installation.files, name)
 
-    def crash(self, name: str) -> str:
-        """Return how a replica that this deploy has accepted has crashed, or "" if none has."""
-        return self._installation.trials.crash_since_acceptance(name)
+    def crashes(self, names: list[str]) -> dict[str, str]:
+        """Return how each program has crashed since this deploy has accepted it, or ""."""
+        return self._installation.trials.crashes_since_acceptance(names)
 
     def ongoing_runs(self, name: str) -> list[OngoingRun]:
         """Return the running processes of a job, in any version."""

@@ -58,7 +58,7 @@ class TrialUnits:
 
     ``prepare`` and ``start_prepared`` begin a trial, and ``status`` is polled while it lasts. For
     an acceptance, the caller uses ``write_permanent_units`` and then ``end_as_accepted``, after
-    which ``crash_since_acceptance`` watches the same units. After a failure, it calls
+    which ``crashes_since_acceptance`` watches the same units. After a failure, it calls
     ``forget_all``.
     """
 
@@ -280,34 +280,36 @@ class TrialUnits:
             self._settings.write_permanent_unit(unit, spec)
         return candidate.described
 
-    def end_as_accepted(self, name: str) -> None:
-        """End a program's trial, and remember its units for ``crash_since_acceptance``."""
-        unit_names = list(self._trials[name].units)
-
+    def end_as_accepted(self, names: Collection[str]) -> None:
+        """End some programs' trials, and remember their units for ``crashes_since_acceptance``."""
         # A replica may have crashed since the deploy last looked at the trial.
-        earlier_crash = self.status(name).why
-        self._acceptances[name] = _Acceptance(unit_names, time.time(), earlier_crash)
-        del self._trials[name]
+        for name, trial in self._statuses_of(names).items():
+            unit_names = list(self._trials.pop(name).units)
+            self._acceptances[name] = _Acceptance(unit_names, time.time(), trial.why)
 
     def forget_all(self) -> None:
         """End all trials without an acceptance. The caller must then remove their units."""
         self._trials.clear()
         self._prepared.clear()
 
-    def crash_since_acceptance(self, name: str) -> str:
-        """Describe a crash among the replicas that this deploy has started and accepted.
+    def crashes_since_acceptance(self, names: Collection[str]) -> dict[str, str]:
+        """Describe the crash of each of some programs that this deploy has started and accepted.
 
-        The result is a phrase such as "exited with code 1", or "" if no replica has crashed.
+        Each is a phrase such as "exited with code 1", or "" if no replica has crashed.
         """
-        acceptance = self._acceptances[name]
-        for unit, state in states_of(acceptance.units).items():
-            if not state.is_active:
-                return state.ending
-            if state.restarts:
-                # systemd has restarted the replica, so only the journal still shows the cause. It
-                # has no entry about an exit with code 0.
-                return host.logged_ending(unit, acceptance.time_s) or "has exited"
-        return acceptance.earlier_crash
+        states = states_of(unit for name in names for unit in self._acceptances[name].units)
+        return {name: _crash_since(self._acceptances[name], states) for name in names}
+
+
+def _crash_since(acceptance: _Acceptance, states: Mapping[str, UnitState]) -> str:
+    for unit in acceptance.units:
+        if not states[unit].is_active:
+            return states[unit].ending
+        if states[unit].restarts:
+            # systemd has restarted the replica, so only the journal still shows the cause. It has
+            # no entry about an exit with code 0.
+            return host.logged_ending(unit, acceptance.time_s) or "has exited"
+    return acceptance.earlier_crash
 
 
 def _only_scales(before: AcceptedVersion | None, version: str) -> bool:

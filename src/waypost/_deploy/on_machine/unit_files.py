@@ -7,7 +7,7 @@ its program, its version and its *source*, which is the application's name in th
 
 import io
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -64,13 +64,17 @@ class UnitFiles:
         """Return the accepted version of each program, as its target describes it."""
         return {mark.program: mark.accepted for mark in self.marks().values() if mark.accepted}
 
-    def enable(self, target: str) -> None:
-        """Make a boot start a target."""
-        link = self.boot_link(target)
-        create_directory(link.parent, 0o777)
-        if not link.is_symlink():
-            link.symlink_to(Path("/", self.directory.relative_to(self._root), target))
-            host.run("sync", str(link.parent))
+    def enable(self, targets: Iterable[str]) -> None:
+        """Make a boot start some targets."""
+        missing = [link for link in map(self.boot_link, targets) if not link.is_symlink()]
+        if not missing:
+            return
+
+        folder = missing[0].parent
+        create_directory(folder, 0o777)
+        for link in missing:
+            link.symlink_to(Path("/", self.directory.relative_to(self._root), link.name))
+        host.run("sync", str(folder))
 
     def exists(self, path: PurePosixPath) -> bool:
         """Return True if an absolute path exists below ``root``, even as a broken link."""

@@ -77,22 +77,20 @@ class HealthChecks:
 
     def check_started(self) -> bool:
         """Return True if no replica that this deploy has started and accepted has crashed."""
-        have_stayed_up = True
-        for step in self._done:
-            if step.kind == "job":
-                continue
+        steps = [step for step in self._done if step.kind != "job"]
 
-            if crash := self._crash_of(step):
-                have_stayed_up = False
-                self._report_unhealthy(step, f"{crash} Deploy a fix, or roll back.")
-        return have_stayed_up
+        crashes = dict[str, str]()
+        for machine in dict.fromkeys(name for step in steps for name in step.changing):
+            names = [step.name for step in steps if machine in step.changing]
+            for name, ending in self._fleet.machines[machine].crashes(names).items():
+                if ending:
+                    crashes.setdefault(name, f"It {ending} on {machine}")
 
-    def _crash_of(self, step: Step) -> str:
-        """Return a sentence about a new replica that has crashed, or ""."""
-        for machine in step.changing:
-            if ending := self._fleet.machines[machine].crash(step.name):
-                return f"It {ending} on {machine} after its successful start."
-        return ""
+        for step in steps:
+            if crash := crashes.get(step.name):
+                why = f"{crash} after its successful start. Deploy a fix, or roll back."
+                self._report_unhealthy(step, why)
+        return not crashes
 
     def _is_needed_later(self, step: Step) -> bool:
         """Return True if a later step starts a program that depends on this one."""

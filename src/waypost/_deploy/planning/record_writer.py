@@ -18,7 +18,7 @@ Terms:
 """
 
 import itertools
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -184,44 +184,32 @@ class RecordWriter:
 
     # One program
 
-    def announce_trials(self, step: Step, machines: Iterable[str]) -> None:
+    def announce_trials(self, trials: Iterable[tuple[Step, Sequence[str]]]) -> None:
         """Note the machines that get a program for the first time, before it starts there.
 
         If the deploy loses such a machine, a later one then ends the token there, and the registry
         reports the stopped trial.
         """
-        program = self._ensure_program(step)
-        known = program.machines | program.retired
-        new_machines = [machine for machine in machines if machine not in known]
-
-        for machine in new_machines:
-            survey = self._fleet.surveys[machine]
-            program = placements.on_trial(program, step, machine, survey, self.number)
-        if new_machines:
+        has_changed = False
+        for step, machines in trials:
+            program = self._ensure_program(step)
+            known = program.machines | program.retired
+            for machine in machines:
+                if machine not in known:
+                    survey = self._fleet.surveys[machine]
+                    program = placements.on_trial(program, step, machine, survey, self.number)
+                    has_changed = True
             self._set_program(step.name, program)
+
+        if has_changed:
             self._write()
 
-    def accept(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
-        """Record that a machine has accepted a version, or that a job has succeeded there."""
-        before = self._ensure_program(step).machines.get(machine)
-        is_new_version = before is None or before.version != accepted.version
-        self._place(step, machine, accepted)
-
-        # A version's name can depend on this count, so the next deploy needs it for the same name.
-        self._set_program(
-            step.name, replace(self._program(step.name), relocations=step.relocations)
-        )
-
-        if is_new_version:
-            # The absent machines do not get the new version, and must not keep running the old one.
-            self._stop_unless_placed(step.name, retiring=self._absent_machines(step.name))
-
-        folder = self._plan.attempt.release.folder
-        if step.runs_once:
-            self.record = with_success(self.record, step.name, step.job_key, [machine])
-        elif folder not in self.record.unfinished:
-            # Until ``complete``, programs run from this folder as well as from the current one.
-            self.record = replace(self.record, unfinished=(*self.record.unfinished, folder))
+    def accept(
+        self, steps: Iterable[Step], machine: str, versions: Mapping[str, AcceptedVersion]
+    ) -> None:
+        """Record that a machine has accepted some versions, or that a job has succeeded there."""
+        for step in steps:
+            self._note_acceptance(step, machine, versions[step.name])
         self._write()
 
     def reject(self, name: str, version: str) -> None:
@@ -288,6 +276,27 @@ class RecordWriter:
         survey = self._fleet.surveys[machine]
         program = placements.placed(program, step, machine, accepted, survey, self.number)
         self._set_program(step.name, placements.without_names(program, self._fleet.machines))
+
+    def _note_acceptance(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
+        before = self._ensure_program(step).machines.get(machine)
+        is_new_version = before is None or before.version != accepted.version
+        self._place(step, machine, accepted)
+
+        # A version's name can depend on this count, so the next deploy needs it for the same name.
+        self._set_program(
+            step.name, replace(self._program(step.name), relocations=step.relocations)
+        )
+
+        if is_new_version:
+            # The absent machines do not get the new version, and must not keep running the old one.
+            self._stop_unless_placed(step.name, retiring=self._absent_machines(step.name))
+
+        folder = self._plan.attempt.release.folder
+        if step.runs_once:
+            self.record = with_success(self.record, step.name, step.job_key, [machine])
+        elif folder not in self.record.unfinished:
+            # Until ``complete``, programs run from this folder as well as from the current one.
+            self.record = replace(self.record, unfinished=(*self.record.unfinished, folder))
 
     def _absent_machines(self, name: str) -> list[str]:
         machines = self._program(name).machines

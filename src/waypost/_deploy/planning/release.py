@@ -23,7 +23,7 @@ A machine is *left out* if it has programs of the application, but is not part o
 
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeAlias
 
 from waypost._deploy.messages import STEADY_S, Verdict
 from waypost._deploy.planning.call_checks import CallChecks
@@ -44,6 +44,9 @@ from waypost.errors import WaypostError
 
 _POLL_S: Final = 0.5
 """The pause between two polls of a new version, which adds little to a start of several seconds."""
+
+_Passed: TypeAlias = tuple[Step, Sequence[Verdict]]
+"""A service's step, with the verdict on each of its batches."""
 
 
 class Releaser:
@@ -72,6 +75,10 @@ class Releaser:
         self.removed = set[str]()
         self.restarts = dict[str, list[str]]()
 
+        self._unannounced = list[tuple[Step, Sequence[str]]]()
+        """The trials that are about to begin, with their machines."""
+        self._passed = dict[str, _Passed]()
+        """The services that have passed their trials, and wait for the rest of their wave."""
         self._trials = TrialWatcher(context)
         self.health = HealthChecks(context, self.done, self.restarts)
         self.calls = CallChecks(context)
@@ -183,21 +190,40 @@ class Releaser:
             # An operator who promotes a canary has overruled its calls.
             if not (step.is_canary and verdict.phase in ("passed", "promoted")):
                 yield from self.calls.judge(step, batch[0], started_s[version], earlier_calls)
-        self._trials.require_no_crash(step)
 
-        # There is no yield between here and the report. Another step therefore cannot fail while
-        # only some of the machines have accepted this version.
-        if step.has_data:
-            # Remove the program first, so that an interruption cannot leave it on two machines.
-            self._remove_from_old_machines(step)
-            self._accept_everywhere(step)
+        if step.changing:
+            self._passed[step.name] = step, verdicts
+            yield GATHER
+            if step.name in self._passed:  # The first step to continue accepts the whole wave.
+                self._accept_services(self._take_wave(step))
         else:
-            # Accept first, so that an interruption cannot leave the service on no machine.
-            self._accept_everywhere(step)
-            self._remove_from_old_machines(step)
-
-        self._report_service(step, verdicts)
+            self._accept_services([(step, verdicts)])
         yield from self.health.check_unchanged(step)
+
+    def _take_wave(self, first: Step) -> list[_Passed]:
+        """Return the services to accept now. One that has crashed fails in its own turn."""
+        self._trials.require_no_crash(first)
+        others = [step for step, _ in self._passed.values() if step is not first]
+        wave = first, *self._trials.without_crash(others)
+        return [self._passed.pop(step.name) for step in wave]
+
+    def _accept_services(self, wave: Sequence[_Passed]) -> None:
+        """Accept some services on all their machines, and report them.
+
+        This never yields, so another step cannot fail while only some of the machines have accepted
+        a version.
+        """
+        steps = [step for step, _ in wave]
+        for step in steps:
+            if step.has_data:  # Remove it first, so that an interruption cannot leave it twice.
+                self._remove_from_old_machines(step)
+
+        self._accept_everywhere(steps)
+
+        for step, verdicts in wave:
+            if not step.has_data:  # Remove it last, so that an interruption leaves it somewhere.
+                self._remove_from_old_machines(step)
+            self._report_service(step, verdicts)
 
     def _report_service(self, step: Step, verdicts: Sequence[Verdict]) -> None:
         """Say how a service's new version was accepted, if it has one."""
@@ -226,7 +252,7 @@ class Releaser:
 
         # Remove it first, so that an interruption cannot leave it on its old and its new machines.
         self._remove_from_old_machines(step)
-        self._accept_everywhere(step)
+        self._accept_everywhere([step])
 
         if step.starts_replicas:
             why = f"It has stayed up for {STEADY_S:g} s."
@@ -243,7 +269,7 @@ class Releaser:
 
         # Remove it first, so that an interruption cannot leave it on its old and its new machines.
         self._remove_from_old_machines(step)
-        self._accept_everywhere(step)
+        self._accept_everywhere([step])
 
         if step.starts_replicas:
             report_step(self._reporter, step, "scheduled")
@@ -257,7 +283,7 @@ class Releaser:
         for machine in step.changing:
             yield from self._start(step, [machine])
             yield from self._trials.await_success(step, machine)
-            self._accept(step, machine)  # A run cannot be undone, so it counts at once.
+            self._accept([step], machine)  # A run cannot be undone, so it counts at once.
 
         self._remove_from_old_machines(step)
 
@@ -277,7 +303,10 @@ class Releaser:
     def _start(self, step: Step, batch: Sequence[str]) -> Waiting[dict[str, list[str]]]:
         """Start the trial of a version, and return the ids of its instances on each machine."""
         if not step.runs_once:
-            self._writer.announce_trials(step, batch)
+            self._unannounced.append((step, batch))
+            yield GATHER  # The first step to continue records the trials of the whole wave.
+            self._writer.announce_trials(self._unannounced)
+            self._unannounced.clear()
 
         instance_ids = dict[str, list[str]]()
         for machine in batch:
@@ -293,20 +322,21 @@ class Releaser:
         self._progress.reset(f"{step.name} {step.versions[batch[0]]}")
         return instance_ids
 
-    def _accept_everywhere(self, step: Step) -> None:
-        for machine in step.changing:
-            self._accept(step, machine)
+    def _accept_everywhere(self, steps: Sequence[Step]) -> None:
+        for machine in dict.fromkeys(name for step in steps for name in step.changing):
+            self._accept([step for step in steps if machine in step.changing], machine)
 
-        for machine in step.unchanged:
-            self._resume_if_superseded(step, machine)
+        for step in steps:
+            for machine in step.unchanged:
+                self._resume_if_superseded(step, machine)
 
     def _accept_without_replicas(self, step: Step) -> None:
         """Install the wanted version where the program is paused, which stops the old replicas."""
-        self._writer.announce_trials(step, step.pausing)
+        self._writer.announce_trials([(step, step.pausing)])
         for machine in step.pausing:
             self._fleet.machines[machine].prepare(step.name, step.versions[machine], step.job_key)
             self._fleet.machines[machine].start()
-            self._accept(step, machine)
+            self._accept([step], machine)
 
     def _resume_if_superseded(self, step: Step, machine: str) -> None:
         """Start an installed version again that an earlier deploy has stopped on a machine.
@@ -315,17 +345,16 @@ class Releaser:
         """
         if machine in step.superseded and step.keeps_version(machine):
             self._fleet.machines[machine].resume([step.name])
-            self._writer.accept(step, machine, step.old[machine])
+            self._writer.accept([step], machine, {step.name: step.old[machine]})
 
             restarts = self.restarts.setdefault(step.name, [])
             restarts.append(f"An earlier deploy had stopped it on {machine}.")
 
-    def _accept(self, step: Step, machine: str) -> None:
-        if step not in self.done:
-            self.done.append(step)
+    def _accept(self, steps: Sequence[Step], machine: str) -> None:
+        self.done.extend([step for step in steps if step not in self.done])
 
-        accepted = self._fleet.machines[machine].accept(step.name)
-        self._writer.accept(step, machine, accepted)
+        versions = self._fleet.machines[machine].accept([step.name for step in steps])
+        self._writer.accept(steps, machine, versions)
 
     def _stop_on_old_machines(self, step: Step) -> Waiting[None]:
         """Stop a program that must not run beside its successor on another machine."""

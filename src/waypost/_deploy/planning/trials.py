@@ -159,6 +159,15 @@ class TrialWatcher:
         """Raise ``Failed`` if a new replica has ended, even one that has already passed."""
         self._trial_states(step, step.changing)
 
+    def without_crash(self, steps: Iterable[Step]) -> list[Step]:
+        """Return the steps whose new replicas have not ended, with one request to each machine."""
+        self._polled.clear()
+        return [
+            step
+            for step in steps
+            if all(self._poll(step, machine).state != "failed" for machine in step.changing)
+        ]
+
     def _progress_of_job(self, step: Step, machine: str) -> str:
         """Describe a one-time job's run, or the earlier run behind which it waits."""
         for run in self._fleet.machines[machine].ongoing_runs(step.name):
