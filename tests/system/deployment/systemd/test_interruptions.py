@@ -11,30 +11,39 @@ from typing import Final, NamedTuple
 import pytest
 
 from tests.support.processes import Process
-from tests.support.systemd_machines import booted
+from tests.support.systemd_machines import PYTHON, booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import DEPLOY_S, Release, Shop
 
 pytestmark = [pytest.mark.xdist_group("interruptions"), pytest.mark.timeout(600)]
 
-SSH: Final = r"""#!/bin/bash
-relay() {
-  while IFS= read -r line; do
-    while text=$(</srv/hold); [[ $text && $line = *"$text"* ]]; do
-      : >/run/held
-      sleep 0.1
-      kill -0 $PPID || exit  # The request of a killed command is lost.
-    done
-    printf '%s\n' "$line"
-  done
-}
-exec /usr/bin/ssh "$@" < <(relay 2>/dev/null)
+SSH: Final = f"""#!/bin/bash
+exec /usr/bin/ssh "$@" < <({PYTHON} /srv/relay.py $PPID 2>/dev/null)
+"""
+RELAY: Final = """
+import os, sys, time
+from pathlib import Path
+import msgspec
+
+while header := sys.stdin.buffer.read(4):
+    message = sys.stdin.buffer.read(int.from_bytes(header))
+    try:
+        request = msgspec.json.encode(msgspec.msgpack.decode(message)).decode()
+    except msgspec.DecodeError:  # The greeting or a heartbeat.
+        request = ""
+
+    while (text := Path("/srv/hold").read_text()) and text in request:
+        Path("/run/held").touch()
+        time.sleep(0.1)
+        os.kill(int(sys.argv[1]), 0)  # The request of a killed command is lost.
+    sys.stdout.buffer.write(header + message)
+    sys.stdout.buffer.flush()
 """
 
 
 class Step(NamedTuple):
     request: str
-    """A part of the request before which the deploy is interrupted."""
+    """A part of the request, as JSON, before which the deploy is interrupted."""
     changed: tuple[str, ...]
     """The programs that the release changes. The first one has started by then."""
     accepted: tuple[str, ...] = ()
@@ -45,8 +54,8 @@ class Step(NamedTuple):
 STEPS: Final = {
     "job": Step('"trial",["migrate"', ("migrate", "api")),
     "canary": Step('"verdict",["api"', ("api",), hold_s=10),
-    "passed-canary": Step('"accept",["api"', ("api",), hold_s=2),
-    "between-programs": Step('"start",["web"', ("api", "web"), accepted=("api",)),
+    "passed-canary": Step('"accept",[["api"', ("api",), hold_s=2),
+    "between-programs": Step('"prepare",["web"', ("api", "web"), accepted=("api",)),
     "stop-first": Step('"trial",["db"', ("db",)),
     "worker": Step('"trial",["mail"', ("mail",)),
     "final-apply": Step('"finish_registry"', ("api",), accepted=("api",)),
@@ -58,6 +67,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
     with booted(tmp_path_factory.mktemp("machines"), ["lead", "other", "laptop"]) as machines:
         lead, other, laptop = machines
         laptop.write("/usr/local/bin/ssh", SSH, 0o755)
+        laptop.write("/srv/relay.py", RELAY)
         laptop.write("/srv/hold", "")
         places = {"db": [other], "migrate": [other], "api": [lead, other], "web": [lead, other]}
         shop = Shop(laptop, [lead, other], places | {"gateway": [lead], "mail": [lead, other]})
