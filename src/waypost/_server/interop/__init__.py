@@ -1,1 +1,0 @@
-"""The etcd client and the protobuf encoding, which several layers share."""
