@@ -121,7 +121,7 @@ def _forget_served_names() -> None:
 @pytest.fixture
 def operator_socket_access(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the tests use a node's Unix socket even as the user "nobody", which a node refuses."""
-    monkeypatch.setattr("waypost._server.transport.operator_socket._UNMAPPED_UID", -1)
+    monkeypatch.setattr("waypost._net.operator_socket._UNMAPPED_UID", -1)
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -110,7 +110,7 @@ def init(**options: Any) -> int | None:
     settings = etcd_settings(**options)
     require_server()
     from waypost._server.engine.etcd.registry_setup import init_registry
-    from waypost._server.interop.etcd.client import EtcdClient
+    from waypost._server.etcd_client.client import EtcdClient
 
     async def create() -> None:
         with closing(EtcdClient(settings)) as client:

@@ -212,7 +212,7 @@ def is_given(option: str) -> bool:
 
 def node_connection_string(data_dir: Path | None) -> str:
     """Return an admin's connection string from a local node's socket, or "" if none is found."""
-    from waypost._server.transport.operator_socket import (
+    from waypost._net.operator_socket import (
         HAS_OPERATOR_SOCKET,
         find_operator_connection_string,
         operator_connection_string,

@@ -18,6 +18,7 @@ import msgspec
 from waypost._net.event_loop import new_standard_loop
 from waypost._net.host_port import join_host_port, split_host_port
 from waypost._net.ip import is_loopback
+from waypost._net.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.cluster.catch_up import wait_for_peers
@@ -47,7 +48,6 @@ from waypost._server.registry.settings import NodeSettings
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
-from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._server.transport.port import NativePort
 from waypost._server.wiring import build_features
 from waypost.errors import Invalid

@@ -24,10 +24,10 @@ from tests.support.processes import Cli, NodeProcess
 from tests.support.secured import connection_string_for
 from waypost._application.files import read_configuration
 from waypost._client.admin import request_configuration
+from waypost._net.operator_socket import operator_connection_string
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService, Entry, EntryKey
-from waypost._server.transport.operator_socket import operator_connection_string
 from waypost.errors import TimedOut, Unavailable
 
 SLOW = settings(suppress_health_check=list(HealthCheck), phases=[Phase.generate])

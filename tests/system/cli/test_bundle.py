@@ -26,8 +26,8 @@ from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.features.diagnostics import bundle
-from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap

@@ -23,7 +23,7 @@ from waypost._net.event_loop import new_event_loop
 from waypost._net.host_port import split_host_port
 from waypost._protocol.native.commands import Command, Deregister
 from waypost._protocol.native.wire import NodeStatus, Resolve
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Unavailable, WaypostError
 
 _T = TypeVar("_T")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.etcd import EtcdServer
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.settings import EtcdSettings
 
 
 @pytest.fixture(scope="module")

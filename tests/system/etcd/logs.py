@@ -12,9 +12,9 @@ from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import LogContents
 from waypost._server.engine.etcd.log_setup import LogOpener
 from waypost._server.engine.etcd.registry_setup import find_epoch
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import TimedOut, WaypostError
 
 

@@ -8,7 +8,7 @@ from tests.support.etcd import etcd_epoch
 from tests.support.nodes import LocalServer, server_config
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.epoch_connection import EtcdEpoch
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.settings import EtcdSettings
 
 
 class EtcdNode(LocalServer):

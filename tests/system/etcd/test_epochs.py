@@ -19,9 +19,9 @@ from waypost._server.engine.etcd.layout import ballot_in, keys_of
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_setup import LogOpener, clear
 from waypost._server.engine.etcd.registry_setup import find_epoch
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import CorruptData, Invalid, Unavailable
 
 MEMBERS = {7: Peer("a", "127.0.0.1:1"), 8: Peer("b", "127.0.0.1:2")}

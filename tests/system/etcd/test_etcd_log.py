@@ -11,9 +11,9 @@ from tests.system.etcd.logs import DelayingClient, LossyClient, open_writer, wri
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX
 from waypost._server.engine.etcd.snapshots import write_snapshot
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailable
 
 

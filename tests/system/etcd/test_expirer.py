@@ -4,8 +4,8 @@ from tests.support.etcd import abandon_lease
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import EtcdNode, diskless
 from waypost._protocol.native.commands import Attach, Outcome, Register
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.model import Instance
 
 TTL_MS = 3_000

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 from tests.system.etcd.logs import writer
 from tests.system.etcd.nodes import diskless
 from waypost._server.engine.etcd import log
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost.errors import CorruptData, TimedOut, Unavailable
 

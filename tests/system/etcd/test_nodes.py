@@ -5,7 +5,7 @@ import asyncio
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import diskless
 from waypost._protocol.versions import NEWEST
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.settings import EtcdSettings
 
 
 async def test_acknowledged_writes_survive_a_restart(settings: EtcdSettings) -> None:

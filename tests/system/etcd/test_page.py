@@ -8,8 +8,8 @@ from tests.support.paths import ROOT
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import EtcdNode, diskless
 from waypost._cli.serve.command import serve
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.settings import EtcdSettings
 
 PAGE = (ROOT / "docs/integrations/etcd.md").read_text()
 KEYS = (ROOT / "design/etcd-keys.md").read_text()

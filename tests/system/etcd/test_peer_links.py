@@ -22,8 +22,8 @@ from waypost._protocol.native.frames import encode_frame
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.engine.etcd.registry_setup import create_registry
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import Peers

@@ -17,9 +17,9 @@ from tests.support.certificates import Certificates
 from tests.support.etcd import EtcdServer
 from tests.system.etcd.nodes import EtcdNode, diskless
 from waypost._cli.etcd_options import etcd_settings
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Invalid, WaypostError
 
 READ = rpc.range_request(b"/x")

@@ -17,9 +17,9 @@ from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.recovery import accept_restore
 from waypost._server.engine.etcd.registry_setup import create_registry, init_registry
 from waypost._server.engine.etcd.restores import read_registry_id
-from waypost._server.interop.etcd import channels as etcd_channels
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import channels as etcd_channels
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import CorruptData, Invalid, WaypostError
 from waypost.model import Instance

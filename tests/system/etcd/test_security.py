@@ -21,11 +21,11 @@ from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.engine.etcd.registry_setup import create_registry
-from waypost._server.interop.etcd import channels as etcd_channels
-from waypost._server.interop.etcd import client as etcd_client
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import channels as etcd_channels
+from waypost._server.etcd_client import client as etcd_client
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import CutOff, Invalid, TimedOut, Unauthenticated
 

@@ -17,8 +17,8 @@ from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.native.commands import Register, encode_part
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.engine.etcd.registry_setup import create_registry
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.transport import peer_frames
 from waypost.errors import Invalid, Rejected, Unavailable
 from waypost.model import Instance

@@ -5,9 +5,9 @@ import contextlib
 from pathlib import Path
 
 from tests.support.processes import FREE_PORTS, Cli
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 
 
 async def test_unreleased_registry_is_left_unchanged(

@@ -18,12 +18,12 @@ from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option
 from waypost._cli.secret_output import require_writable
 from waypost._client.settings.extras import require_server
 from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
-from waypost._server.transport.operator_socket import (
+from waypost._net.operator_socket import (
     find_operator_connection_string,
     operator_connection_string,
 )
+from waypost._protocol.access.addresses import Address
+from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
 
 _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red"}
 

@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from waypost._net.ip import is_loopback
+from waypost._net.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._protocol.access.connection_string import (
     ConnectionString,
     connection_text,
@@ -29,7 +30,6 @@ from waypost._server.pki.node_keys import secret_path
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.writer import write_for
-from waypost._server.transport.operator_socket import HAS_OPERATOR_SOCKET
 from waypost.errors import WaypostError
 
 

@@ -35,13 +35,13 @@ from waypost._deploy import needrestart
 from waypost._deploy import systemd_host as host
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
+from waypost._net.operator_socket import USUAL_DATA_DIR, operator_connection_string
 from waypost._protocol.access.connection_string import connection_text
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import is_member_name
 from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest, ClusterState
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
-from waypost._server.transport.operator_socket import USUAL_DATA_DIR, operator_connection_string
 from waypost._user_files import read_user_file
 from waypost.errors import Rejected, WaypostError
 

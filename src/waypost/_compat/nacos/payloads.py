@@ -15,12 +15,12 @@ import msgspec
 from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
+from waypost._net import protobuf
 from waypost._net.name_caches import name_cache
+from waypost._net.protobuf import FieldValues
 from waypost._protocol.field_limits import validate_json_size
 from waypost._server.api.http_server.errors import code_of
 from waypost._server.catalog.denials import NEEDS_TOKEN
-from waypost._server.interop import protobuf
-from waypost._server.interop.protobuf import FieldValues
 from waypost._server.registry.auth.principals import Principal
 from waypost.errors import (
     Denied,

@@ -41,6 +41,7 @@ from waypost._deploy.on_machine.locks import ApplicationLock
 from waypost._deploy.on_machine.registry import DeployRegistry
 from waypost._deploy.on_machine.survey import ReleaseFolder, read_release
 from waypost._deploy.state import STATE_NAME
+from waypost._net.operator_socket import find_operator_connection_string
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,
@@ -48,7 +49,6 @@ from waypost._protocol.native.applications import (
     short_name,
 )
 from waypost._protocol.native.diagnostics import RecentCalls
-from waypost._server.transport.operator_socket import find_operator_connection_string
 from waypost.errors import Denied, Rejected, Unauthenticated
 
 TOKEN_FILE: Final = Path("/etc/waypost.token")

@@ -25,12 +25,12 @@ from waypost._deploy.shipping.releases import Releases
 from waypost._deploy.shipping.variables import Share, StoredShares, hash_of, needed_names
 from waypost._deploy.state import MachineState
 from waypost._deploy.units import is_shipped, releases_folder
+from waypost._net.operator_socket import find_operator_connection_string
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,
     environment_of,
 )
-from waypost._server.transport.operator_socket import find_operator_connection_string
 from waypost._user_files import read_user_file
 from waypost.errors import Denied, Invalid, Rejected, Unauthenticated
 

@@ -169,7 +169,7 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
     from waypost._server.engine.etcd.recovery import accept_restore, discard_failed_entry
     from waypost._server.engine.etcd.registry_setup import find_epoch, read_initial_version
     from waypost._server.engine.etcd.restores import read_registry_id
-    from waypost._server.interop.etcd.client import EtcdClient
+    from waypost._server.etcd_client.client import EtcdClient
 
     etcd = config.etcd
     if config.must_be_secured:

@@ -23,8 +23,8 @@ from waypost._compat.xds.resources import CDS, EDS, LDS
 from waypost._compat.xds.server import XdsServer
 from waypost._compat.xds.sotw import SotwStream
 from waypost._compat.xds.streams import XdsStreams
+from waypost._net import protobuf
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
-from waypost._server.interop import protobuf
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.views.interface import ReadView

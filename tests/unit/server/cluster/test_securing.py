@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.clusters import Cluster
 from waypost._client.admin import request_access
+from waypost._net.operator_socket import operator_connection_string
 from waypost._protocol.access.identities import Grants, sha256_of, token_of
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server import app
@@ -14,7 +15,6 @@ from waypost._server.cluster.restore import restore
 from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.transport.operator_socket import operator_connection_string
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from waypost._server.engine.etcd.layout import (
     entries_in,
     new_ulid,
 )
-from waypost._server.interop.etcd.rpc import Event, KeyValue
+from waypost._server.etcd_client.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
 KEYS = Keys("/waypost/epoch")

@@ -14,9 +14,9 @@ from waypost._compat.sync.backend import NOT_A_COPY, SingleWrites
 from waypost._compat.sync.backends.etcd_layouts import LAYOUTS
 from waypost._compat.sync.entries import BackendEntry
 from waypost._compat.sync.location import Location
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient, load_grpc
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient, load_grpc
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Invalid, Rejected
 
 KEYS_PER_PAGE: Final = 2_000

@@ -11,19 +11,19 @@ from pathlib import Path
 from typing import Final, cast
 
 from waypost._net.host_port import join_host_port, split_host_port
-from waypost._protocol.access.connection_string import connection_text
-from waypost._server.api.http_server.connection import HttpConnection
-from waypost._server.api.http_server.server import HttpServer
-from waypost._server.pki.operator_token import operator_token
-from waypost._server.registry.auth.principals import SOCKET, OperatorPrincipal
-from waypost._server.registry.node import Node
-from waypost._server.transport.operator_socket import (
+from waypost._net.operator_socket import (
     CONNECTION_STRING_REQUEST,
     SOCKET_FILE,
     bind_socket,
     link_socket,
     operator_at,
 )
+from waypost._protocol.access.connection_string import connection_text
+from waypost._server.api.http_server.connection import HttpConnection
+from waypost._server.api.http_server.server import HttpServer
+from waypost._server.pki.operator_token import operator_token
+from waypost._server.registry.auth.principals import SOCKET, OperatorPrincipal
+from waypost._server.registry.node import Node
 
 _ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 

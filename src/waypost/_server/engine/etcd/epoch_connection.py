@@ -53,8 +53,8 @@ from waypost._server.engine.etcd.node_leases import NodeLeases
 from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.etcd.recovery import log_loss
 from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import CorruptData, Superseded, TimedOut, Unavailable, WaypostError
 

@@ -29,8 +29,8 @@ from waypost._server.engine.etcd.participant import ANYWAY, Participant
 from waypost._server.engine.etcd.preflight import preflight, require_private
 from waypost._server.engine.etcd.registry_setup import require_usable_prefix
 from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.interop.etcd.client import EtcdClient, load_grpc
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.client import EtcdClient, load_grpc
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Invalid, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")

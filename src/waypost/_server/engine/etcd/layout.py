@@ -36,7 +36,7 @@ from waypost._consensus.core.entry import Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._protocol.versioned import since
 from waypost._protocol.versions import V1, V2
-from waypost._server.interop.etcd.rpc import Event, KeyValue
+from waypost._server.etcd_client.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
 CHUNK_BYTES: Final = 1_000_000

@@ -33,8 +33,8 @@ from waypost._server.engine.etcd.layout import (
     decoded,
 )
 from waypost._server.engine.etcd.restores import loss_error
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import Compacted, EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
 _PAGE: Final = 32

@@ -47,8 +47,8 @@ from waypost._server.engine.etcd.restores import (
     require_not_restored,
     restore_error,
 )
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable, unsupported_format
 
 

@@ -18,8 +18,8 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._server.engine.etcd.layout import Keys, LiveNode, decoded
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import Compacted, EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import Compacted, EtcdClient
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import CorruptData, WaypostError
 

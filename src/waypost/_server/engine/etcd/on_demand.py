@@ -11,7 +11,7 @@ from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.runtime.imports import import_in_thread
 
 if TYPE_CHECKING:

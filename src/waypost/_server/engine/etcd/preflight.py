@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, new_ulid
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Invalid, WaypostError
 
 QUOTA_DEFAULT: Final = 2 << 30

@@ -39,8 +39,8 @@ from waypost._server.engine.etcd.registry_setup import (
     read_current,
 )
 from waypost._server.engine.etcd.restores import abandoned, accepted, is_accepted_and_in_use
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.consensus.etcd")

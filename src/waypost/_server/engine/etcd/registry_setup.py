@@ -28,8 +28,8 @@ from waypost._server.engine.etcd.restores import (
     read_registry_id,
     require_not_restored,
 )
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, unsupported_format
 
 log = logging.getLogger("waypost.consensus.etcd")

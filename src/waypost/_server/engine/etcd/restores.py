@@ -22,8 +22,8 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._server.engine.etcd.layout import Init, Keys, decoded
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
 
 _RESTORED: Final = "restored"

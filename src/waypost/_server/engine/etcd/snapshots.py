@@ -20,8 +20,8 @@ import msgspec
 from waypost._server.engine.etcd.layout import Keys, SnapshotHead, decoded
 from waypost._server.engine.etcd.log_reader import Position
 from waypost._server.engine.etcd.log_setup import in_chunks, upload
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import TimedOut
 
 log = logging.getLogger("waypost.consensus.etcd")

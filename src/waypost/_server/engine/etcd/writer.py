@@ -26,8 +26,8 @@ import msgspec
 from waypost._consensus.core.contract import KIND_SEAL
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, Keys, encode_entry, new_ulid
 from waypost._server.engine.etcd.restores import loss_error
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.client import EtcdClient, pause_after
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.client import EtcdClient, pause_after
 from waypost.errors import (
     CorruptData,
     CutOff,

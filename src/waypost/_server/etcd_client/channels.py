@@ -17,7 +17,7 @@ from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port
 from waypost._net.tls import load_chain
 from waypost._os.renewable import Renewable
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._user_files import read_user_file
 from waypost.errors import (
     Invalid,

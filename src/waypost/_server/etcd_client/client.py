@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Final
 
 from waypost._client.link.backoff import Backoff
 from waypost._os.rng import random
-from waypost._server.interop.etcd import rpc
-from waypost._server.interop.etcd.channels import Channels, call_metadata, messages_of
-from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.etcd_client import rpc
+from waypost._server.etcd_client.channels import Channels, call_metadata, messages_of
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import (
     CorruptData,
     Invalid,
