@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 from tests.system.etcd.logs import writer
 from tests.system.etcd.nodes import diskless, running
 from waypost._client.admin import read_status
-from waypost._client.link.backoff import Backoff
+from waypost._net.backoff import Backoff
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.preflight import preflight

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._client.consumer.cached_service import STALE_MS, UNKNOWN_TIME_MS
-from waypost._client.link.backoff import Backoff
 from waypost._client.link.connection import NodeConnection
+from waypost._net.backoff import Backoff
 from waypost._protocol.native import wire
 
 POLL: Final = Backoff(base_ms=50, cap_ms=2_000)

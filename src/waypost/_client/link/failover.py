@@ -24,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.link.backoff import Backoff
+from waypost._net.backoff import Backoff
 from waypost._protocol.access.addresses import ADDRESSES_MAX, Address
 from waypost.errors import Unavailable, with_cause
 

@@ -11,10 +11,10 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from waypost._client.link.backoff import Backoff
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.failover import describe_failures
+from waypost._net.backoff import Backoff
 from waypost._os.client_thread import CLOSED
 from waypost._os.rng import random
 from waypost._protocol.access.addresses import Address

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
-from waypost._client.link.backoff import Backoff
 from waypost._compat.sync.backend import Backend
 from waypost._compat.sync.connections import in_own_task, user_error
 from waypost._compat.sync.current_warnings import CurrentWarnings
 from waypost._compat.sync.reconciler import Reconciler
 from waypost._compat.sync.selection import ServiceSelection
 from waypost._compat.sync.steps import SyncStep
+from waypost._net.backoff import Backoff
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 from waypost.model import ServiceName

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from waypost._client.link.backoff import Backoff
+from waypost._net.backoff import Backoff
 from waypost._os.rng import random
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.channels import Channels, call_metadata, messages_of
