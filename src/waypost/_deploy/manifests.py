@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.variables import ENV_FILE
 from waypost._consensus.storage.files import create_directory
+from waypost._decoding import UNDECODABLE
 from waypost._deploy import systemd_host
 from waypost._os.terminal import visible, warn
 
@@ -305,7 +306,7 @@ def _is_of_shipped_folder(file: Path) -> bool:
     """Return True if a file is the manifest of a shipped release that still exists."""
     try:
         folder = _decoded(file).shipped_folder
-    except (zlib.error, msgspec.DecodeError):  # An interrupted write has left it.
+    except (zlib.error, *UNDECODABLE):  # An interrupted write has left it.
         return False
     return bool(folder) and not is_deleted(Path(os.fsdecode(folder)))
 

@@ -18,6 +18,7 @@ from typing import Any, Final, cast, get_type_hints
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._deploy import connection
 from waypost._deploy.connection import Connection, Dialect, Lost
 from waypost._deploy.greeting import greeting_for
@@ -91,7 +92,7 @@ class _Remote:
         self._connection.send(msgspec.msgpack.encode((self._prefix + method, arguments)))
         try:
             response = msgspec.msgpack.decode(self._connection.receive(), type=Response)
-        except (Lost, Rejected, msgspec.DecodeError):
+        except (Lost, Rejected, *UNDECODABLE):
             # After a garbled response, no later one can be matched with its request.
             raise Lost(f"{prefix}The connection has ended. Run the command again.") from None
 

@@ -12,6 +12,7 @@ from typing import Final, Protocol, cast
 import msgspec
 
 from waypost._client.provider.check import Check
+from waypost._decoding import UNDECODABLE
 from waypost._lifecycle.channel import foreign_peer
 from waypost._lifecycle.messages import InFlight, Poll, Report, State, decode_observation, encode
 from waypost._lifecycle.processes import cpu_time, is_descendant
@@ -119,7 +120,7 @@ class Worker(asyncio.Protocol):
                     self._take_report(message)
                 else:  # The message is ``Active``: an idle worker has received a request.
                     self.poll()
-        except msgspec.MsgspecError as error:
+        except UNDECODABLE as error:
             log.warning(
                 "Cannot read the message of a hook (%s). Install the same version of Waypost for "
                 "the command and for its program.",

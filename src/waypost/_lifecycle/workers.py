@@ -24,6 +24,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._os.file_locks import ByteLock
 from waypost._os.forks import running_uwsgi
 from waypost._os.safe_logging import SafeLogger
@@ -147,7 +148,7 @@ class SharingWorker(Workers):
         return os.fstat(self._file).st_nlink > 0
 
     def read(self) -> SharedInstance | None:
-        with suppress(msgspec.DecodeError), self._position:
+        with suppress(*UNDECODABLE), self._position:
             os.lseek(self._file, 0, os.SEEK_SET)
             return msgspec.json.decode(os.read(self._file, _RECORD_BYTES), type=SharedInstance)
         return None

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.access.credentials import JWT_CHARS_MAX
 from waypost.errors import Invalid
 from waypost.model import Instance, Query, _limits, validate_instance, validate_query
@@ -98,7 +99,7 @@ def _has_too_many_values(body: bytes) -> bool:
 def _largest_field(body: bytes) -> str:
     """Return the field that fills most of a JSON object, or "body" if none is found quickly."""
     if len(body) <= _limits.BODY_BYTES_MAX:
-        with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        with suppress(*UNDECODABLE):
             for name, value in msgspec.json.decode(body, type=dict[str, msgspec.Raw]).items():
                 if 2 * len(value) > len(body):
                     return name[:80]

@@ -28,6 +28,7 @@ from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
 from waypost._client.link.own_node import learn_from_own_node, own_node_addresses
 from waypost._client.link.remembered_members import former_members, known_addresses
+from waypost._decoding import UNDECODABLE
 from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port
 from waypost._os.cache_files import replace_cache_file, unit_directory
@@ -180,7 +181,7 @@ class _Inquiry:
                     await asyncio.wait([connection.closed], timeout=interval_s)
             except OSError:  # This includes a timeout.
                 pass
-            except (WaypostError, UnicodeError, msgspec.MsgspecError):
+            except (WaypostError, UnicodeError, *UNDECODABLE):
                 pause_s = REFUSED_S
             finally:
                 connection.abort("closed by this client")
@@ -214,7 +215,7 @@ async def send_failed_start(path: Path, server: str, failure: FailedStart) -> No
         request = StandingRequest(own, token=_token_of(registry), failed_start=failure)
         connection = NodeConnection(address, ClientOrigin())
         try:
-            with suppress(OSError, WaypostError, UnicodeError, msgspec.MsgspecError):
+            with suppress(OSError, WaypostError, UnicodeError, *UNDECODABLE):
                 async with asyncio.timeout(REPORT_S):
                     await _connect(connection, registry.fingerprint)
                     await connection.request(wire.STANDING, wire.encode(request))
@@ -415,7 +416,7 @@ def _read(path: Path, kind: type[_T]) -> _T | None:
     """Return the content of a JSON file, or None if it is missing or unreadable."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
-    except (OSError, UnicodeDecodeError, msgspec.MsgspecError):
+    except (OSError, *UNDECODABLE):
         return None
 
 

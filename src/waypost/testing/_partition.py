@@ -8,8 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
-
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._server.api.native.connection import NativeConnection
@@ -59,7 +58,7 @@ class _Acknowledger(asyncio.Protocol):
                 self._respond(*frame)
         # A parse error means that the partition began in the middle of a frame. Ignore all further
         # data on this connection.
-        except (ProtocolViolation, msgspec.MsgspecError):
+        except (ProtocolViolation, *UNDECODABLE):
             self._reader = None
 
     def _respond(self, kind: int, frame_id: int, body: bytes) -> None:

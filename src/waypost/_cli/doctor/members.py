@@ -15,6 +15,7 @@ import msgspec
 
 from waypost._cli.doctor.findings import Finding, State
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
+from waypost._decoding import UNDECODABLE
 from waypost._net.host_names import server_names, try_each
 from waypost._protocol.access.addresses import Address, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString
@@ -157,7 +158,7 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         return Seen(
             name, str(address), unready_reason=f"The node did not respond within {TIMEOUT_S:g} s."
         )
-    except (WaypostError, msgspec.MsgspecError) as error:
+    except (WaypostError, *UNDECODABLE) as error:
         return Seen(name, str(address), unready_reason=str(error))
     finally:
         connection.abort("The check is complete.")

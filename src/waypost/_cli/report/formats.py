@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.reports.attempts import LATENCY_MS_MAX, NAME_CHARS_MAX
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
 from waypost.errors import Invalid
@@ -93,10 +94,10 @@ class LogParser:
             if not text.lstrip().startswith(b"{"):  # A text log may begin with a valid number.
                 raise ValueError("The line is not JSON.") from None
             raise ValueError(f"A field has the wrong type ({error}).") from None
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except UNDECODABLE:
             try:  # nginx copies the bytes of a request into its log, even if they are not UTF-8.
                 line = _decode(text.decode(errors="replace"))
-            except (msgspec.DecodeError, RecursionError):
+            except UNDECODABLE:
                 raise ValueError("The line is not JSON.") from None
 
         if line.StartUTC is not None:

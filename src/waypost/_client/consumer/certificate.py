@@ -24,6 +24,7 @@ from waypost._client.consumer.credential_cache import CredentialCache
 from waypost._client.consumer.spares import Spares
 from waypost._client.link.channel import Channel
 from waypost._client.settings.namespace import DefaultNamespace
+from waypost._decoding import UNDECODABLE
 from waypost._net.tls import mutual_context
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.tasks import start_task, wait_for_event
@@ -188,7 +189,7 @@ class CertificateSource:
         return self._namespace.full_name(self._service) if self._service else ""
 
     def _read(self) -> Certificate | None:
-        with suppress(ssl.SSLError, msgspec.MsgspecError):
+        with suppress(ssl.SSLError, *UNDECODABLE):
             cached = msgspec.msgpack.decode(self._cache.read(self._full_name), type=Certificate)
             cached.context(mutual_tls.HTTP1)  # A damaged file raises ``ssl.SSLError``.
             return cached if cached.age_s < LIFETIME_S else None

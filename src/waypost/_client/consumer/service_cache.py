@@ -30,6 +30,7 @@ import msgspec
 
 from waypost._client.consumer.cached_service import CachedService, successor, with_routing_of
 from waypost._client.settings.remembered_names import RememberedNames
+from waypost._decoding import UNDECODABLE
 from waypost._os.cache_files import open_cache_file, replace_cache_file, temporary_directory
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import run_in_thread
@@ -323,7 +324,7 @@ class ServiceCache:
             entry = _decode(content)
         except FileNotFoundError:
             return None
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except (OSError, *UNDECODABLE) as error:
             self._warn_once(f"Ignoring the cache file {path}: {error}")
             return None
 

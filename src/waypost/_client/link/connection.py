@@ -20,12 +20,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, cast
 
-import msgspec
-
 from waypost import __version__
 from waypost._client.link.liveness import Liveness
 from waypost._client.link.login import Login
 from waypost._client.link.node_tls import SlowHandshake, connect_to_node, is_own_operator
+from waypost._decoding import UNDECODABLE
 from waypost._net.host_names import server_names
 from waypost._net.os_errors import failure_reason
 from waypost._os.forks import after_fork
@@ -319,7 +318,7 @@ class NodeConnection(asyncio.Protocol):
         try:
             for frame in self._reader.feed(data):
                 self._handle_frame(*frame)
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except (ProtocolViolation, *UNDECODABLE) as error:
             is_http = data.startswith(b"HTTP/")
             self.abort(
                 _HTTP_PORT if is_http else with_cause("The server violated the protocol", error)
@@ -564,7 +563,7 @@ async def open_connection(
         raise Unavailable(failure_reason(error)) from error
     except UnicodeError as error:
         raise Unavailable(f"invalid host name: {error}") from error
-    except msgspec.MsgspecError as error:
+    except UNDECODABLE as error:
         connection.abort(f"invalid handshake response: {error}")
         raise Unavailable(f"invalid handshake response: {error}") from error
     except BaseException:

@@ -5,8 +5,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
-import msgspec
-
+from waypost._decoding import UNDECODABLE
 from waypost._os.concealed import clearing_locals
 from waypost._os.rng import random
 from waypost._os.safe_logging import SafeLogger
@@ -76,7 +75,7 @@ class Login:
                 async with asyncio.timeout(max(wait_s, wire.DEADLINE_MS / 1000)):
                     await self.log_in(connection, file)
                 ends_at = self._ends_at
-            except (WaypostError, TimeoutError, msgspec.MsgspecError) as error:
+            except (WaypostError, TimeoutError, *UNDECODABLE) as error:
                 log.warning("Cannot renew the login with %s. %s", file, error)
 
 

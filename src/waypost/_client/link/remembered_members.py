@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._os.cache_files import open_cache_file, replace_cache_file, unit_directory
 from waypost._protocol.access.addresses import ADDRESSES_MAX, Address, parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString
@@ -80,7 +81,7 @@ def _read(registry: ConnectionString) -> _Content:
     try:
         with open_cache_file(path) as file:
             content = msgspec.json.decode(file.read(), type=_Content)
-    except (OSError, UnicodeDecodeError, msgspec.MsgspecError):
+    except (OSError, *UNDECODABLE):
         return _Content()
 
     known = {*content.members, *content.former, *content.given}

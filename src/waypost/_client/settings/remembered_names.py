@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._os.cache_files import open_cache_file, replace_cache_file
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.calls.service_hosts import DEFAULT_SITE
@@ -111,7 +112,7 @@ class RememberedNames:
                 return _decode(file.read())
         except (FileNotFoundError, NotADirectoryError):
             return None
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        except (OSError, *UNDECODABLE):
             return _Content(has_namespaces=True, by_credential={})  # Every credential is unknown.
 
 
@@ -124,7 +125,7 @@ def _credential_key(registry: ConnectionString | None) -> str:
             encoded_payload = read_user_file(registry.jwt_file).split(".")[1]
             payload = urlsafe_b64decode(encoded_payload + "==")  # A JWT omits the padding.
             claims = msgspec.json.decode(payload, type=dict[str, Any])
-        except (OSError, ValueError, IndexError, msgspec.MsgspecError):
+        except (OSError, ValueError, IndexError, *UNDECODABLE):
             return ""
         parts = [str(registry.jwt_file), *map(claims.get, ("iss", "aud", "sub"))]
     return blake2b(repr(parts).encode(), digest_size=16).hexdigest()

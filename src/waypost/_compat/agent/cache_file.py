@@ -15,6 +15,7 @@ from zlib import crc32
 import msgspec
 
 from waypost._compat.agent.cache_entry import Entry
+from waypost._decoding import UNDECODABLE
 from waypost._os.cache_files import open_cache_file
 from waypost._server.pki.private_files import replace_private
 
@@ -77,7 +78,7 @@ class CacheFile:
             saved = msgspec.msgpack.decode(content, type=SavedCache)
         except FileNotFoundError:
             return None
-        except (OSError, msgspec.DecodeError) as error:
+        except (OSError, *UNDECODABLE) as error:
             log.warning(
                 "The agent starts with an empty cache, because %s is unusable (%s).", file, error
             )

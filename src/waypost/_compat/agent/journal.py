@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 
 from waypost._compat.agent.journal_entries import Entry, Kind, checks_of
+from waypost._decoding import UNDECODABLE
 from waypost._server.indexes import discard_from
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import SharedLimit, describe, tenant_of
@@ -79,7 +80,7 @@ class Journal:
     def _load(self, file: Path) -> None:
         try:
             saved = msgspec.msgpack.decode(file.read_bytes(), type=_Saved)
-        except msgspec.DecodeError as error:
+        except UNDECODABLE as error:
             raise CorruptData(
                 f"The file {file} is damaged ({error}). Delete it, and restart the "
                 "programs that register through this agent."

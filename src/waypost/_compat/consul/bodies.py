@@ -19,6 +19,7 @@ import msgspec
 from msgspec import structs
 
 from waypost._compat.consul.errors import ConsulError
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.durations import parse_go_duration
 from waypost._protocol.field_limits import validate_json_size
 from waypost.model._limits import ITEMS_MAX
@@ -51,7 +52,7 @@ def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed"
 
     try:
         raw = msgspec.json.decode(content)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except UNDECODABLE as error:
         raise ConsulError(400, f"{prefix}: {error}") from None
 
     normalize = _normalizer_for(cast("Any", form))

@@ -14,6 +14,7 @@ from msgspec import structs
 from waypost._compat.consul.bodies import Span, read_ns
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.names import Int
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.check_validation import FRAMING, validate_check
 from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._protocol.health_checks import (
@@ -289,7 +290,7 @@ def external_of(check: Check) -> dict[str, Any]:
         fields = _well_typed(
             msgspec.json.decode(check.external, type=dict[str, Any]), _EXTERNAL_TYPES
         )
-    except (msgspec.DecodeError, RecursionError):
+    except UNDECODABLE:
         return {}
 
     if "Definition" in fields:

@@ -19,6 +19,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._net.name_caches import name_cache
 from waypost._server.registry.namespaces import service_in, short_name
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -104,7 +105,7 @@ def without_extras(meta: dict[str, str]) -> dict[str, str]:
 def _decoded(stored: str) -> Extras:
     try:
         return msgspec.json.decode(stored, type=Extras)
-    except (msgspec.DecodeError, RecursionError):
+    except UNDECODABLE:
         # The value is not in the expected format, so a user probably set this metadata key. Ignore
         # the value.
         return NONE

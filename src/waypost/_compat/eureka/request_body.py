@@ -8,6 +8,7 @@ import msgspec
 from waypost._compat.eureka.bodies import InstanceInfo, read_info
 from waypost._compat.eureka.encoding import GZIP
 from waypost._compat.eureka.xml import parse
+from waypost._decoding import UNDECODABLE
 from waypost._server.api.http_server.errors import BodyTooLarge
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import read_body
@@ -73,7 +74,7 @@ def _parse_instance(request: Request, body: bytes) -> InstanceInfo:
 
     try:
         return read_info(msgspec.json.decode(body, type=_Posted).instance)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except UNDECODABLE as error:
         raise Invalid(
             f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
         ) from None

@@ -9,6 +9,7 @@ import msgspec
 from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
+from waypost._decoding import UNDECODABLE
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
 from waypost._server.registry.auth.principals import PRINCIPAL
@@ -218,5 +219,5 @@ def _as_texts(pairs: dict[str, object] | None) -> dict[str, str | None]:
 def _decode(field: str, text: str, kind: type[_T]) -> _T:
     try:
         return msgspec.json.decode(text, type=kind, strict=False)
-    except (msgspec.DecodeError, RecursionError) as error:
+    except UNDECODABLE as error:
         raise Invalid(f"The {field} parameter has invalid JSON: {error}", field=field) from None

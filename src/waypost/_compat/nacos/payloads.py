@@ -15,6 +15,7 @@ import msgspec
 from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
+from waypost._decoding import UNDECODABLE
 from waypost._net import protobuf
 from waypost._net.name_caches import name_cache
 from waypost._net.protobuf import FieldValues
@@ -237,7 +238,7 @@ class Header(msgspec.Struct, frozen=True, gc=False):
         validate_json_size(body)
         try:
             return msgspec.json.decode(body, type=self.kind)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        except UNDECODABLE as error:
             raise Invalid(
                 f"The message body is invalid: {str(error)[:200]}", field="body"
             ) from None

@@ -19,6 +19,7 @@ import grpc.aio
 import msgspec
 
 from waypost._compat.xds.limits import XDS_REQUEST_BYTES_MAX
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.features.agents.sessions import ForwardingAgent
@@ -40,7 +41,6 @@ PING_S: Final = 10.0
 
 A client that connects directly has the same 30 s.
 """
-_MALFORMED: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _LEAVE_S: Final = 1.0
 """How long an agent waits for the node to end a stream whose client has left. It takes one RTT."""
 _HEADER: Final = struct.Struct(">BI")
@@ -219,7 +219,7 @@ class TunnelProtocol(QuietStreamProtocol):
 
     async def _serve(self, tunnel: Tunnel, transport: asyncio.BaseTransport) -> None:
         """Read ``OPEN``, run the handler of the method, and send ``STATUS``."""
-        with contextlib.suppress(Unavailable, Overloaded, TimeoutError, *_MALFORMED):
+        with contextlib.suppress(Unavailable, Overloaded, TimeoutError, *UNDECODABLE):
             # The client's token is not known before ``OPEN``, so the connection counts toward the
             # agent's limits until then.
             connection = self._tracker.enter_by("xds", transport)

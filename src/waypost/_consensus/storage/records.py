@@ -36,6 +36,7 @@ from waypost._consensus.core.entry import (
     payload_is_whole,
 )
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
+from waypost._decoding import UNDECODABLE
 
 SECTOR = 512
 """The smallest sector size of common disks, in bytes.
@@ -344,7 +345,7 @@ def payload_at(header: FrameHeader, data: bytes, offset: int) -> bytes:
 def _epoch_record(kind: int, payload: bytes) -> Record | None:
     try:
         epoch = decode_epoch(payload)
-    except msgspec.MsgspecError:
+    except UNDECODABLE:
         return None  # The record is intact, so it may come from a newer Waypost version.
     return EpochStarted(epoch) if kind == KIND_EPOCH else EpochLeft(epoch)
 

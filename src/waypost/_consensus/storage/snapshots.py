@@ -29,6 +29,7 @@ from waypost._consensus.core.contract import Ballot, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.disk import NO_ROOM, Disk, discard
 from waypost._consensus.storage.files import File
+from waypost._decoding import UNDECODABLE
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
 RETAINED_SNAPSHOTS = 2
@@ -403,7 +404,7 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
         raise _damaged(name, _HEADER.size, "the epoch does not match its checksum")
     try:
         epoch = decode_epoch(epoch_data) if epoch_data else None
-    except msgspec.MsgspecError as error:
+    except UNDECODABLE as error:
         raise _damaged(name, _HEADER.size, f"the epoch cannot be read ({error})") from None
 
     snap = SnapshotMeta(index, Ballot(*ballot), kind, chain)

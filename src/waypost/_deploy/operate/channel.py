@@ -24,6 +24,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._deploy import connection, systemd_host
 from waypost._deploy.connection import Connection, Dialect
 from waypost._deploy.greeting import greeting_for
@@ -181,7 +182,7 @@ class Channel:
     def _read_message(self) -> Message:
         try:
             return _DECODER.decode(self.connection.receive())
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except UNDECODABLE:
             raise self.connection.garbled() from None
 
 

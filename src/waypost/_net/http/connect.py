@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._net.http.grpc import CODES, OK, Status
 from waypost._net.http.stream import Head
 
@@ -42,7 +43,7 @@ def status_in(end: bytes) -> Status | None:
     """Return the status in the last frame of a stream, or None if that is not valid."""
     try:
         error = msgspec.json.decode(end, type=_End).error
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except UNDECODABLE:
         return None
     if error is None:
         return OK

@@ -20,10 +20,9 @@ from math import inf
 from time import time
 from typing import Final
 
-import msgspec
-
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.consumer.credential_cache import CredentialCache
+from waypost._decoding import UNDECODABLE
 from waypost._os.tasks import wait_for_event
 from waypost._protocol.access.holder_certificates import is_current
 from waypost._protocol.access.mutual_tls import (
@@ -60,7 +59,7 @@ class _AdmissionFile:
     def load(self, service: ServiceName) -> Admission | None:
         try:
             return decode_admission(self._cache.read(service))
-        except msgspec.MsgspecError:
+        except UNDECODABLE:
             return None
 
     def needs_renewal(self, connection: object) -> bool:

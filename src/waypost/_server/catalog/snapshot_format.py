@@ -17,6 +17,7 @@ from zlib import crc32
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.versioned import encode_as_of
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.history import CHANGES_MAX
@@ -173,7 +174,7 @@ def _decode_frame(number: int, payload: memoryview) -> Frame:
         if number == 0:
             _require_format(payload)
         decoded: Frame = _decoder.decode(payload)
-    except msgspec.DecodeError as error:
+    except UNDECODABLE as error:
         raise damaged(f"frame {number} cannot be decoded ({error})") from error
     return decoded
 

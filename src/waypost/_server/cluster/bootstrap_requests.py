@@ -10,10 +10,9 @@ import contextlib
 from collections.abc import Callable
 from typing import Final, TypeVar, cast
 
-import msgspec
-
 from waypost._client.link.connection import error_of
 from waypost._client.link.node_tls import connect_to_node
+from waypost._decoding import UNDECODABLE
 from waypost._net.host_names import connect_to_any, server_names
 from waypost._net.host_port import split_host_port
 from waypost._protocol.access.addresses import Address
@@ -85,7 +84,7 @@ class _SingleRequestConnection(asyncio.Protocol):
                     if kind == wire.FAULT:
                         raise error_of(wire.decode_fault(body))
                     return decode(body)
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except (ProtocolViolation, *UNDECODABLE) as error:
             raise Unavailable(with_cause("The server is not a Waypost node", error)) from None
         raise ConnectionResetError("The connection closed without a response.")
 
@@ -127,7 +126,7 @@ class StartupConnection(asyncio.Protocol):
         try:
             for kind, frame_id, body in self._reader.feed(data):
                 self._handle_request(kind, frame_id, body)
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
+        except (ProtocolViolation, *UNDECODABLE):
             self._transport.abort()
 
     def _handle_request(self, kind: int, frame_id: int, body: bytes) -> None:

@@ -15,6 +15,7 @@ import msgspec
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
+from waypost._decoding import UNDECODABLE
 from waypost.errors import CorruptData, unsupported_format
 
 IDENTITY: Final = "identity.json"
@@ -79,7 +80,7 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
             raise unreadable_identity(directory, "it does not match its checksum")
         identity = msgspec.json.decode(content, type=DirectoryIdentity)
         int(identity.cluster or "0", 16)  # Raises ValueError unless the id is hexadecimal.
-    except (msgspec.MsgspecError, ValueError) as error:
+    except (ValueError, *UNDECODABLE) as error:
         raise unreadable_identity(directory, str(error)) from None
     finally:
         disk.close(file)

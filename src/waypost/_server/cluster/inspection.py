@@ -23,6 +23,7 @@ from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.records import BODY_START
 from waypost._consensus.storage.restart import recover_directory
 from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_snapshot_info
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.native.commands import decode_batch
 from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
@@ -212,7 +213,7 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
         if entry.kind == KIND_BATCH and len(entry.payload):
             try:
                 apply_entry(catalog, entry.index, decode_batch(entry.payload))
-            except msgspec.MsgspecError as error:
+            except UNDECODABLE as error:
                 raise unapplied(entry.index - 1, error) from None
     return catalog
 

@@ -14,6 +14,7 @@ import msgspec
 
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.versions import Build
@@ -361,7 +362,7 @@ class Cluster:
             sender_has_disk = hello is None or hello.has_disk
             if log_frames and self._replication is not None and sender_has_disk:
                 self._replication.take(src, log_frames)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except UNDECODABLE as error:
             raise ProtocolViolation(str(error)) from error
 
     def _take_frame(self, src: int, kind: int, body: bytes) -> None:

@@ -18,11 +18,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
 from waypost._client.settings.options import ConnectOptions
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._protocol.native import wire
 from waypost._protocol.native.wire import NodeStatus
@@ -160,7 +159,7 @@ class SiteLink:
         while connection is self._channel.connection:
             try:
                 await self._poll(connection)
-            except (WaypostError, msgspec.MsgspecError) as error:
+            except (WaypostError, *UNDECODABLE) as error:
                 if connection is self._channel.connection:
                     self._set_unready_reason(str(error))
             await asyncio.sleep(POLL_INTERVAL_S)

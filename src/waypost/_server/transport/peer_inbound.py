@@ -11,8 +11,7 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from typing import Final, Protocol
 
-import msgspec
-
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.native.frames import FrameReader
 from waypost._server.pki.node_keys import PeerCredentials
 from waypost._server.transport import peer_frames
@@ -174,7 +173,7 @@ class InboundConnection(asyncio.Protocol):
                 self._set_unfinished_bytes(self._reader.unfinished_bytes)
             if frames:
                 self._peers.on_frames(self, frames)
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except (ProtocolViolation, *UNDECODABLE) as error:
             log.error("Peer %s violated the protocol: %s", self.hello.name, error)
             self._transport.abort()
 

@@ -15,7 +15,8 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
-from waypost._client.link.backoff import Backoff
+from waypost._decoding import UNDECODABLE
+from waypost._net.backoff import Backoff
 from waypost._net.host_names import connect_to_any, server_names
 from waypost._net.host_port import split_host_port
 from waypost._protocol.native import wire
@@ -287,7 +288,7 @@ class PeerLink(asyncio.Protocol):
                     error = Invalid(fault.message, field=fault.field)
                     self._owner.handshake_rejected(error)
                     self._welcomed.set_exception(error)
-        except (Invalid, ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
+        except (Invalid, ProtocolViolation, *UNDECODABLE):
             self.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:

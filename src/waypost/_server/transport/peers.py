@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.native.frames import encode_frame
 from waypost._server.pki.node_keys import (
     NodeKeys,
@@ -273,7 +274,7 @@ class Peers:
             )
             self._listener.validate_peer(hello.nid, credentials.key)
             check_hello(hello, self.me, self._has_other_process)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        except UNDECODABLE as error:
             message = with_cause("The peer's hello message is malformed", error)
             refuse(transport, Invalid(message, field="hello"))
             return

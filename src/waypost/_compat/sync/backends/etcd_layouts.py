@@ -34,6 +34,7 @@ from waypost._compat.sync.entries import (
     read_instance,
     split_address,
 )
+from waypost._decoding import UNDECODABLE
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -68,7 +69,7 @@ def _from_grpc(service: str, last_segment: str, value: bytes) -> Instance:
     endpoint = msgspec.json.decode(value, type=_Endpoint)
     meta = endpoint.metadata
     if isinstance(meta, str):
-        with suppress(msgspec.DecodeError):
+        with suppress(*UNDECODABLE):
             meta = _decode_object(meta)
     if not isinstance(meta, dict):
         meta = {} if meta is None else {"metadata": meta}

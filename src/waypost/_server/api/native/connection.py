@@ -11,8 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Final, cast
 
-import msgspec
-
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.check_validation import validate_node
 from waypost._protocol.health_checks import NodeEntry
 from waypost._protocol.native import agent_wire, wire
@@ -262,7 +261,7 @@ class NativeConnection(FramedConnection):
             tunnel = agent_wire.decode_agent_tunnel(body)
             agent = self._authorize_agent(tunnel)
             protocol = self._agent_apis.accept_tunnel(tunnel.api, agent, self.is_tls)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except UNDECODABLE:
             self.abort()
         except WaypostError as error:
             self.hang_up(error)
@@ -302,7 +301,7 @@ class NativeConnection(FramedConnection):
             return True
 
         if kind == CLAIM:  # This is a one-way message, so the connection ends after it.
-            with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            with contextlib.suppress(*UNDECODABLE):
                 peers.handle_claim(transport, body)
             self.abort()
             return True
@@ -312,7 +311,7 @@ class NativeConnection(FramedConnection):
                 response = peers.handle_bootstrap(transport, body)
             except Invalid as error:
                 self.hang_up(error)
-            except (msgspec.MsgspecError, UnicodeDecodeError):
+            except UNDECODABLE:
                 self.abort()
             else:
                 self.send(BOOTSTRAP_RESPONSE, frame_id, response)

@@ -10,8 +10,7 @@ The hot path for writes is ``take``, ``_write`` and ``Node.offer``, with the res
 from functools import partial
 from typing import Final
 
-import msgspec
-
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native import provider_wire, wire
@@ -69,7 +68,6 @@ The name is in the request body, so these requests are checked after the body ha
 """
 _FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, wire.STANDING, peer_frames.INVITED)
 """The request kinds that are allowed before the handshake is done."""
-_UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
 class RequestHandler:
@@ -144,7 +142,7 @@ class RequestHandler:
                     self._connection.echoed = frame_id
             else:
                 self._dispatch(kind, frame_id, body)
-        except _UNREADABLE as error:
+        except UNDECODABLE as error:
             self._connection.fault(frame_id, _invalid(error))
         except ProtocolViolation:
             raise

@@ -5,6 +5,7 @@ from typing import Any, Final, Literal, TypeVar, get_args, get_origin, get_type_
 
 import msgspec
 
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.field_limits import validate_json_size
 from waypost._server.api.http_server.requests import listed
 from waypost._server.api.rest.bodies import Batch
@@ -41,7 +42,7 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as error:
         raise _field_error(str(error), kind) from None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+    except UNDECODABLE as error:
         why = str(error).removeprefix("JSON is malformed: ")
         message = f"The request body is not valid JSON: {why}. Send a JSON object in UTF-8."
         raise Invalid(message, field="body") from None

@@ -34,6 +34,7 @@ import msgspec
 
 from waypost._consensus.core.entry import Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.versioned import since
 from waypost._protocol.versions import V1, V2
 from waypost._server.etcd_client.rpc import Event, KeyValue
@@ -258,7 +259,7 @@ def decoded(value: bytes, kind: type[_T], key: bytes) -> _T:
     """Decode a JSON value, raising ``CorruptData`` if it is malformed."""
     try:
         return msgspec.json.decode(value, type=kind)
-    except msgspec.MsgspecError as error:
+    except UNDECODABLE as error:
         raise CorruptData(
             f"Cannot decode the etcd key {key.decode()} ({error}). It was written by another "
             "program or a newer version. Choose another prefix, or upgrade Waypost."

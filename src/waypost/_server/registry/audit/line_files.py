@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 import msgspec
 
 from waypost._consensus.storage.files import create_directory, sync_file
+from waypost._decoding import UNDECODABLE
 from waypost._server.registry.audit.retention import copy_fairly
 from waypost.model import Revision
 
@@ -209,7 +210,7 @@ def _parse(line: bytes) -> _LineStart | None:
     """Return the first fields of a line, or None if the line is damaged."""
     try:
         return _decode_line(line.decode())
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except UNDECODABLE:
         return None
 
 

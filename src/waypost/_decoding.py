@@ -1,0 +1,8 @@
+"""The exceptions with which msgspec refuses malformed input."""
+
+from typing import Final
+
+import msgspec
+
+UNDECODABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+"""Besides its own errors, msgspec raises Python's for invalid UTF-8 and for deep nesting."""
