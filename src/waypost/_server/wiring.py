@@ -6,6 +6,8 @@ rollouts. See the package ``features``.
 
 from collections.abc import Callable
 
+from waypost._probes.probe import Probes
+from waypost._probes.script_probe import Scripts
 from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.configuration import ConfigurationOperations
@@ -19,10 +21,8 @@ from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.applications import ApplicationOperations
 from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
-from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
-from waypost._server.features.checks.script_probe import Scripts
 from waypost._server.features.checks.silent_ports import SilentPorts
 from waypost._server.features.checks.takeovers.guard import TakeoverGuard
 from waypost._server.features.checks.webhooks import Webhooks

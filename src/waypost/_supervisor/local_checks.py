@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from waypost._client.provider.check import Check, CheckDefinition, complete_checks
 from waypost._os.terminal import warn
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._proxy.inbound.program import CHECKS_PATH, Probe
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance
 

@@ -12,9 +12,9 @@ import waypost
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, on
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster import client_rebalance
-from waypost._server.features.checks.probe_result import ProbeResult
 
 
 async def test_load_reports_steer_consumers_at_every_node(cluster: Cluster, service: str) -> None:

@@ -8,8 +8,8 @@ import pytest
 from tests.support.check_targets import Target, ok, target
 from waypost._application.options import instance_options
 from waypost._client.provider.check import Check, complete_checks
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._server.transport.dialer import Dialer
 from waypost._supervisor.local_checks import LocalChecks
 from waypost.model import Instance

@@ -19,6 +19,8 @@ from msgspec import structs
 
 from waypost._compat.agent.check_tracker import CheckTracker
 from waypost._os.rng import random
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import (
     Check,
     CheckKey,
@@ -28,8 +30,6 @@ from waypost._protocol.health_checks import (
     cut_output,
 )
 from waypost._protocol.native.commands import ReportCheck
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.schedule import (
     SOON_S,
     confirmation_delay_s,

@@ -10,13 +10,13 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._compat.agent import checks
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._protocol.native.commands import DropNode
 from waypost._server.api.dns.message import Question, read_query
 from waypost._server.features.agents import machines
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import ListenerContext
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

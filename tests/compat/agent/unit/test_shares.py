@@ -40,6 +40,8 @@ from waypost._compat.agent import (
 from waypost._compat.agent.replay import LOGGED_MAX
 from waypost._compat.agent.tunnels import NotSent, Request
 from waypost._net.host_port import split_host_port
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, is_live_agent
 from waypost._protocol.native import agent_wire, wire
 from waypost._server.api.dns import datagrams, forwarder
@@ -49,8 +51,6 @@ from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.features.agents import machine_checks
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.listeners import ListenerContext
 from waypost._server.registry.auth.limits import UNFINISHED, WATCHED
 from waypost._server.runtime.scheduler import ACCOUNT, TIME_SLICE_S, Scheduler

@@ -13,14 +13,14 @@ from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._net import host_names
 from waypost._net.host_names import THREADS_MAX, HostNames
 from waypost._net.host_port import split_host_port
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.access.addresses import Address
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.frames import encode_frame
 from waypost._server.app import Server
 from waypost._server.cluster import bootstrap_requests
 from waypost._server.config import NodeConfig, ServerConfig
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.runtime.scheduler import ACCOUNT

@@ -29,6 +29,7 @@ from msgspec import structs
 
 from waypost._net.host_port import join_host_port
 from waypost._net.ip import is_loopback, read_address
+from waypost._probes.probe import endpoint_of
 from waypost._protocol.health_checks import (
     DIALLED_KINDS,
     Check,
@@ -38,7 +39,6 @@ from waypost._protocol.health_checks import (
     agent_session,
 )
 from waypost._server.catalog.state import Catalog
-from waypost._server.features.checks.probe import endpoint_of
 from waypost._server.transport.allowed_addresses import ANYWHERE
 
 _MASK: Final = 2**64 - 1

@@ -13,10 +13,10 @@ from typing import Final
 
 import msgspec
 
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, CheckKey, NodeName
 from waypost._server.features.checks.assignment import is_remote
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.scheduler import ACCOUNT

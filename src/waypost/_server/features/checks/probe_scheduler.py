@@ -16,12 +16,12 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import BY_AGENT, NodeName
 from waypost._server.features.checks.alias import result_of_alias
 from waypost._server.features.checks.assignment import is_served_by_its_agent
 from waypost._server.features.checks.members import Members
 from waypost._server.features.checks.peer_probes import member_after
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.prober import Prober
 from waypost._server.features.checks.proposals import Proposals
 from waypost._server.features.checks.results import ResultJudge

@@ -12,6 +12,8 @@ import logging
 
 import msgspec
 
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, CheckState, NodeName
 from waypost._server.catalog.leases import has_silent_session
 from waypost._server.features.checks.assignment import (
@@ -22,8 +24,6 @@ from waypost._server.features.checks.assignment import (
 )
 from waypost._server.features.checks.members import Members
 from waypost._server.features.checks.peer_probes import PeerProbes, member_after
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
 

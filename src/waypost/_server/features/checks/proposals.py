@@ -4,9 +4,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import CheckState
 from waypost._protocol.native.commands import Command, Outcome, ReportCheck, encode_part
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
 from waypost.errors import WaypostError

@@ -20,9 +20,9 @@ These results do not change the status yet:
 import asyncio
 from collections.abc import Callable
 
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import DIALLED_KINDS, Check, CheckState
 from waypost._server.catalog.confirmations import confirmed_by
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.proposals import Proposals
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.features.checks.schedule import (

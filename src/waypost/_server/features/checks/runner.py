@@ -21,13 +21,13 @@ from typing import Final
 
 import msgspec
 
+from waypost._probes.probe import Probes
 from waypost._protocol.health_checks import CheckKey, CheckState
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.alias_checks import AliasChecks
 from waypost._server.features.checks.assignment import owner_of
 from waypost._server.features.checks.members import Members
 from waypost._server.features.checks.peer_probes import PeerProbes
-from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.probe_scheduler import ProbeScheduler
 from waypost._server.features.checks.prober import Prober
 from waypost._server.features.checks.reaping import Reaper

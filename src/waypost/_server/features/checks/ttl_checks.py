@@ -12,8 +12,8 @@ that machine, which the agent renews for as long as it runs.
 import asyncio
 from typing import Final
 
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import CheckState, agent_session, is_agent_session
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.proposals import RETRY_S, Proposals
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node

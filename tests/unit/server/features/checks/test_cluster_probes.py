@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from tests.support.waiting import wait_until
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import PutCheck
 from waypost._server.cluster.node_config import NodeConfig
@@ -14,7 +15,6 @@ from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks import probe_scheduler
 from waypost._server.features.checks import runner as runner_module
 from waypost._server.features.checks.peer_probes import PeerProbes
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.schedule import confirmation_delay_s
 from waypost._server.registry.node import Node

@@ -15,16 +15,16 @@ from typing import Any
 import pytest
 
 from tests.support.waiting import wait_until
+from waypost._probes import probe
+from waypost._probes.http_probe import HttpResponseReader
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.native.commands import Command, OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.tables.ownership import Share
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
-from waypost._server.features.checks import probe
-from waypost._server.features.checks.http_probe import HttpResponseReader
 from waypost._server.features.checks.operations import CheckOperations
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node

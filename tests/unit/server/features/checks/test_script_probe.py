@@ -10,10 +10,10 @@ import pytest
 
 from tests.support.processes import is_alive
 from tests.support.waiting import wait_until
+from waypost._probes.probe import Probes
+from waypost._probes.probe_result import ProbeResult
+from waypost._probes.script_probe import PRINTED_BYTES_MAX, Scripts
 from waypost._protocol.health_checks import Check
-from waypost._server.features.checks.probe import Probes
-from waypost._server.features.checks.probe_result import ProbeResult
-from waypost._server.features.checks.script_probe import PRINTED_BYTES_MAX, Scripts
 from waypost._server.transport.dialer import Dialer
 from waypost.model._limits import OUTPUT_BYTES_MAX
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
+from waypost._probes.probe import Probes
 from waypost._protocol.health_checks import ALIVE, Check, by_agent
 from waypost._protocol.native.agent_wire import AgentReport, AgentResults
 from waypost._protocol.native.commands import OpenLockSession, PutCheck, ReportCheck
@@ -19,7 +20,6 @@ from waypost._server.cluster.startup import open_node
 from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
-from waypost._server.features.checks.probe import Probes
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.no_peers import NoPeers

@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 
 from tests.support.routing import rejecting_rule
+from waypost._probes import probe
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Apply, OpenLockSession, PutCheck, SetRouting
 from waypost._protocol.native.declarations import DeclaredService
@@ -19,8 +21,6 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
-from waypost._server.features.checks import probe
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node

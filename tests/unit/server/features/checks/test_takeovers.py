@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from waypost._probes import probe
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
-from waypost._server.features.checks import probe
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.takeovers.guard import TakeoverGuard
 from waypost._server.features.checks.takeovers.refusals import probes_of

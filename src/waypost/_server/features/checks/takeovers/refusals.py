@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from waypost._net.ip import is_loopback
+from waypost._probes.probe import endpoint_of, is_refusal
 from waypost._protocol.health_checks import DIALLED_KINDS, CheckState
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.features.checks.probe import endpoint_of, is_refusal
 from waypost._server.features.checks.takeovers.holds import is_hold
 from waypost._server.features.checks.takeovers.places import (
     Place,

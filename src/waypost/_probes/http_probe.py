@@ -16,10 +16,10 @@ from msgspec import structs
 
 from waypost._net.http.h1_responses import ResponseReader
 from waypost._net.http.stream import Response
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.calls.call_target import PROBE_HEADER
 from waypost._protocol.check_validation import validate_check
 from waypost._protocol.health_checks import Check, CheckStatus, masked_url, without_url_secrets
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost.errors import Invalid
 from waypost.model._limits import OUTPUT_BYTES_MAX
 

@@ -22,8 +22,8 @@ import subprocess
 from threading import Thread
 from typing import IO, Final, cast
 
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, CheckStatus
-from waypost._server.features.checks.probe_result import ProbeResult
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
 CONCURRENCY_MAX: Final = 32

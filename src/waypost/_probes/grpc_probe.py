@@ -12,8 +12,8 @@ the same directory.
 from typing import Final
 
 from waypost._net import protobuf
+from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, CheckStatus
-from waypost._server.features.checks.probe_result import ProbeResult
 
 ALPN: Final = "h2"
 FRAME_BYTES_MAX: Final = 64 * 1024

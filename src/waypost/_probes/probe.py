@@ -17,10 +17,10 @@ import msgspec
 from waypost._net.host_names import address_family
 from waypost._net.host_port import join_host_port, split_host_port
 from waypost._net.os_errors import failure_reason
+from waypost._probes import grpc_probe, http_probe
+from waypost._probes.probe_result import ProbeResult
+from waypost._probes.script_probe import Scripts
 from waypost._protocol.health_checks import Check
-from waypost._server.features.checks import grpc_probe, http_probe
-from waypost._server.features.checks.probe_result import ProbeResult
-from waypost._server.features.checks.script_probe import Scripts
 from waypost._server.transport.dialer import Dialer, NotDialled
 
 REDIRECTS_MAX: Final = 10
