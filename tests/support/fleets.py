@@ -10,7 +10,7 @@ import waypost
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._client.link import spread
+from waypost._client.link import channel
 from waypost._server.api.native import server as native_server
 from waypost._server.cluster import client_rebalance
 
@@ -23,7 +23,7 @@ def rebalance_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_rebalance, "QUIET_NS", 1_000_000_000)
     monkeypatch.setattr(client_rebalance, "STEPS", 1)
     monkeypatch.setattr(native_server, "STABLE_CHECKS", 1)
-    monkeypatch.setattr(spread, "SPREAD_S", 0.1)
+    monkeypatch.setattr(channel, "SPREAD_S", 0.1)
 
 
 async def enforce(server: LocalServer) -> str:

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.echo_app import App
 from tests.support.processes import run_process
-from waypost._client.consumer import refresh_scheduler
+from waypost._client.consumer import subscribers
 from waypost._lifecycle.sockets import own_listener
 from waypost._net.host_port import split_host_port
 from waypost.errors import Invalid, NoInstance, Unavailable
@@ -73,9 +73,9 @@ def test_registrations_share_a_refresh_that_the_next_lookup_awaits(
     registry: ServiceRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Throttle the refreshes, as for a large service.
-    monkeypatch.setattr(refresh_scheduler, "THROTTLE_FROM_S", -1)
-    monkeypatch.setattr(refresh_scheduler, "THROTTLE_FACTOR", 1e9)
-    monkeypatch.setattr(refresh_scheduler, "THROTTLE_MAX_S", 600)
+    monkeypatch.setattr(subscribers, "THROTTLE_FROM_S", -1)
+    monkeypatch.setattr(subscribers, "THROTTLE_FACTOR", 1e9)
+    monkeypatch.setattr(subscribers, "THROTTLE_MAX_S", 600)
     urls = [f"http://127.1.0.1:{port}" for port in range(1, 6)]
     assert registry.get_services("large") == []
     refresh = Mock()

@@ -26,8 +26,12 @@ import msgspec
 
 from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
-from waypost._client.link.own_node import learn_from_own_node, own_node_addresses
-from waypost._client.link.remembered_members import former_members, known_addresses
+from waypost._client.link.remembered_members import (
+    former_members,
+    known_addresses,
+    learn_from_own_node,
+    own_node_addresses,
+)
 from waypost._decoding import UNDECODABLE
 from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port

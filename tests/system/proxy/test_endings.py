@@ -20,7 +20,7 @@ from tests.system.proxy.wire import (
     static_registry,
 )
 from waypost._calls.instance_pools import UNUSED_S
-from waypost._client.consumer.service_traffic import ServiceTraffic
+from waypost._client.consumer.traffic import ServiceTraffic
 from waypost._protocol.reports.traffic import PATIENCE_S
 
 pytestmark = on_both_loops

@@ -15,7 +15,7 @@ from tests.virtual.programs import Node, Program
 from tests.virtual.world import inside
 from waypost._client.admin import request_access
 from waypost._client.core import ClientCore
-from waypost._client.link import own_node
+from waypost._client.link import remembered_members
 from waypost._client.link.remembered_members import known_addresses
 from waypost._client.settings.options import connect_options
 from waypost._protocol.access.addresses import parse_addresses
@@ -144,10 +144,12 @@ async def test_start_learns_the_members_from_its_own_node(
 ) -> None:
     gone, own = deployment.followers
     server = deployment.operator_at(gone)
-    monkeypatch.setattr(own_node, "own_node_addresses", lambda _: parse_addresses(own.address))
+    monkeypatch.setattr(
+        remembered_members, "own_node_addresses", lambda _: parse_addresses(own.address)
+    )
 
     with deployment.killed(gone):
-        await own_node.learn_from_own_node(server)
+        await remembered_members.learn_from_own_node(server)
 
     known = known_addresses(parse_connection_string(server))
     assert set(map(str, known)) == {node.address for node in deployment.nodes}

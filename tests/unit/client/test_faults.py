@@ -12,7 +12,7 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
 from waypost._balance.pool import ServicePool
-from waypost._client.consumer import service_traffic
+from waypost._client.consumer import traffic
 from waypost._client.core import ClientCore
 from waypost._client.link import channel
 from waypost._net import host_names
@@ -189,7 +189,7 @@ async def test_canceled_task_does_not_restart(one_fault: None) -> None:
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("place", [(ServicePool, "learn"), (service_traffic, "bucket_of")])
+@pytest.mark.parametrize("place", [(ServicePool, "learn"), (traffic, "bucket_of")])
 async def test_call_succeeds_despite_a_fault_in_statistics(
     place: Any, monkeypatch: pytest.MonkeyPatch, one_fault: None
 ) -> None:

@@ -12,7 +12,7 @@ from tests.support.callers import reset_shared_clients  # noqa: F401
 from tests.support.streams import MemoryStream, request_head, response_head
 from waypost import Balancer
 from waypost._calls.balancer import router_of
-from waypost._client.consumer.service_traffic import ServiceTraffic
+from waypost._client.consumer.traffic import ServiceTraffic
 from waypost._net.http.stream import CLOSED, Header, Part, StreamError
 from waypost._proxy.forward import RETRY_BYTES_MAX, Forwarder
 from waypost._proxy.outbound.dialer import Dialer

@@ -15,7 +15,7 @@ from tests.support.callers import reset_shared_clients  # noqa: F401
 from tests.support.http2 import Http2Peer, exchange, request_fields
 from waypost import Balancer
 from waypost._calls.balancer import router_of
-from waypost._client.consumer.service_traffic import ServiceTraffic
+from waypost._client.consumer.traffic import ServiceTraffic
 from waypost._net.http.stream import Header
 from waypost._protocol.reports.tally import Tally
 from waypost._proxy.outbound import grpc_attempts, grpc_call

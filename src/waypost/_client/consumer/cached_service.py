@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.consumer.suspect_records import Target
+from waypost._client.consumer.suspects import Target
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.rules import RoutingRule

@@ -172,8 +172,7 @@ class ConsumerCore:
     def certificate_source(self, service: ServiceName = "") -> "CertificateSource":
         """Return the source of the certificate for calls, or for serving a name."""
         if service not in self._certificates:
-            from waypost._client.consumer.certificate import CertificateSource
-            from waypost._client.consumer.credential_cache import CredentialCache
+            from waypost._client.consumer.certificate import CertificateSource, CredentialCache
 
             cache = CredentialCache(self.options, self.cache, ".certificate")
             self._certificates[service] = CertificateSource(

@@ -15,32 +15,210 @@ If the registry loses its data or is restored from a backup, running instances a
 1. The view *holds* them, which means that it keeps them while their providers register again.
 2. When ``HoldTimer`` expires, ``_end_hold`` removes those that have not returned from the view.
 3. They are then *lost* instances (``suspects.lost``), which the pools still call as suspects.
+
+Tells when the data of a live view was last known to match the registry.
+
+Decides when a live view is saved to the cache, which stands in for an unreachable registry.
+
+Limits how long a view keeps its instances after the registry has lost its data.
+
+After a restart without data or a restore from a backup, the registry lacks instances that are still
+running. The view *holds* those instances (``View.held``), which means that it keeps them while
+their providers register them again.
+
+Holds the routing that a node has sent on a watch, until the event that it belongs to arrives.
+
+If a write changes both a service's routing rule and its instances, the node sends a ``RULE`` frame
+and then a ``CHANGES`` frame. The view applies the rule only with the changes, so that subscribers
+never see the new rule together with the old instances.
 """
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable
 from itertools import chain
+from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._balance.explanation import Choice
-from waypost._client.consumer.cached_service import CachedService, outranks_backup
-from waypost._client.consumer.hold_timer import HoldTimer
-from waypost._client.consumer.refresh_scheduler import RefreshScheduler
-from waypost._client.consumer.staged_routing import StagedRouting
+from waypost._client.consumer.cached_service import CachedService, as_of_ms_of, outranks_backup
+from waypost._client.consumer.subscribers import RefreshScheduler, ViewSubscribers
 from waypost._client.consumer.suspects import Suspects
 from waypost._client.consumer.view import FROM_WATCH, View
-from waypost._client.consumer.view_age import ViewAge
 from waypost._client.consumer.view_context import ViewContext
-from waypost._client.consumer.view_saver import ViewSaver
-from waypost._client.consumer.view_subscribers import ViewSubscribers
 from waypost._client.link.cached_lookups import connect_promptly, unless_silent
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._protocol.routing.unconfirmed import HOLD_MAX_S, is_unconfirmed
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, is_resolvable
+
+RESAVE_S: Final = 60.0
+"""How often an unchanged view is rewritten to the disk cache.
+
+Rewriting updates the entry's timestamp, so that current data does not appear stale.
+"""
+
+HOLD_S: Final = 5.0
+"""How long a view retains its instances after the registry has lost its data.
+
+The period is longer than the maximum reconnection backoff, so providers have time to register their
+instances again.
+"""
+
+
+class ViewAge:
+    """The age of one view's data.
+
+    While a watch delivers the data, the view is as current as the latest contact with the node.
+    Otherwise, it was last current at ``checkpoint_ms``.
+    """
+
+    def __init__(self, view: View, context: ViewContext) -> None:
+        self._view = view
+        self._context = context
+        self.checkpoint_ms = 0
+        """The Unix time at which the view was last current, as of the latest connect, disconnect
+        or load from the cache.
+        """
+
+    def checkpoint(self) -> None:
+        """Record when the view was last current, because the connection is about to change."""
+        self.checkpoint_ms = self.view_current_at_ms()
+
+    def view_current_at_ms(self) -> int:
+        """Return the Unix time at which the view last matched the registry, in milliseconds."""
+        last_contact_at_ms = self._context.last_contact_at_ms()
+        is_connected = last_contact_at_ms != 0
+        if not (self._view.source == FROM_WATCH and is_connected):
+            return self.checkpoint_ms
+
+        node = self._context.node
+        if node is not None and node.is_stale:
+            # For a node without a quorum, ``last_contact_at_ms`` is the time at which the node was
+            # last current. The view may have been current later than that, through another node.
+            return max(self.checkpoint_ms, last_contact_at_ms)
+        return last_contact_at_ms
+
+    @property
+    def oldest_record_at_s(self) -> float:
+        """The most recent Unix time at which all records were known to be up to date.
+
+        This can be earlier than the view's own time, because the registry's copy of a remote site
+        may itself be out of date.
+        """
+        records = list(self._view.records.values())
+        at_ms = self.view_current_at_ms()
+        return min((as_of_ms_of(record, at_ms) for record in records), default=at_ms) / 1000
+
+    @property
+    def seconds(self) -> float:
+        """The time since all records were last known to be up to date."""
+        return max(0.0, time.time() - self.oldest_record_at_s)
+
+
+class ViewSaver:
+    """Saves one view to the cache. The owner sets ``has_unsaved_changes`` after each change."""
+
+    def __init__(
+        self, view: View, context: ViewContext, build_entry: Callable[[], CachedService]
+    ) -> None:
+        self._view = view
+        self._context = context
+        self._build_entry = build_entry
+        self.has_unsaved_changes = True
+        self._saved_at = 0.0
+        """The event loop time of the last save."""
+
+    def save_if_due(self, service: ServiceName, now: float) -> None:
+        """Schedule a write to disk if the view has changed, or if ``RESAVE_S`` has passed."""
+        if not self._is_cacheable(service):
+            return
+        if self.has_unsaved_changes or now - self._saved_at > RESAVE_S:
+            self.has_unsaved_changes = False
+            self._saved_at = now
+            self._context.cache.write_later(service, self._build_entry)
+
+    def save_before_removal(self, service: ServiceName) -> None:
+        """Cache the instances of a view that is being removed, for use during a later outage."""
+        cache = self._context.cache
+        # Don't let the names of services that are gone push useful entries out of the cache.
+        is_useful = self._view.records or cache.remembers(service)
+        if is_useful and self._is_cacheable(service):
+            cache.remember(self._build_entry())
+
+    def _is_cacheable(self, service: ServiceName) -> bool:
+        """Return True if a watch delivers the view, and the view is that of a single service."""
+        # After a restore from a backup, the view holds on to its earlier instances until their
+        # providers reconnect. Other processes need those instances too, so the old entry must stay.
+        is_holding = bool(self._view.held) and self._view.awaits_providers
+        return bool(service) and self._view.source == FROM_WATCH and not is_holding
+
+
+class HoldTimer:
+    """Calls ``on_expired`` when a view has held its instances for long enough.
+
+    That is normally after ``HOLD_S``. While a restored registry still waits for providers to
+    reconnect, the hold is extended in steps of ``HOLD_S``, up to ``HOLD_MAX_S``.
+    """
+
+    def __init__(self, view: View, on_expired: Callable[[], None]) -> None:
+        self._view = view
+        self._on_expired = on_expired
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start_if_holding(self) -> None:
+        """Start the timer if the view holds instances, unless the timer is already running."""
+        if self._view.held and self._timer is None:
+            self._extend(held_s=0.0)
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _extend(self, held_s: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(HOLD_S, self._check, held_s + HOLD_S)
+
+    def _check(self, held_s: float) -> None:
+        if self._view.held and held_s < HOLD_MAX_S and self._view.awaits_providers:
+            self._extend(held_s)
+        else:
+            self._timer = None
+            self._on_expired()
+
+
+class StagedRouting:
+    """The routing that takes effect with the next event of a watch."""
+
+    def __init__(
+        self, rule: RoutingRule | None = None, calls: CallSettings = NO_CALL_SETTINGS
+    ) -> None:
+        self.rule = rule
+        """The routing rule, in a view of one service."""
+        self.calls = calls
+        """The call settings, in a view of one service."""
+        self.rule_changes: dict[ServiceName, RoutingRule | None] = {}
+        """The rules that have changed, in a view of all services. None removes a rule."""
+
+    def remove_omitted(self, rules: dict[ServiceName, RoutingRule]) -> None:
+        """Stage the removal of those ``rules`` that the node has not sent again."""
+        self.rule_changes = dict.fromkeys(rules) | self.rule_changes
+
+    def apply_rule_changes(self, rules: dict[ServiceName, RoutingRule]) -> list[ServiceName]:
+        """Move ``rule_changes`` into ``rules``, and return the services whose rule differs now."""
+        changes = self.rule_changes
+        self.rule_changes = {}
+
+        rerouted = [name for name, rule in changes.items() if rule != rules.get(name)]
+        for name in rerouted:
+            if rule := changes[name]:
+                rules[name] = rule
+            else:
+                del rules[name]
+        return rerouted
 
 
 class LiveView:

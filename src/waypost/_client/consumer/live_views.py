@@ -10,9 +10,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._client.consumer.live_view import LiveView
-from waypost._client.consumer.node_progress import POLL, NodeProgress
 from waypost._client.consumer.service_cache import ServiceCache
-from waypost._client.consumer.view_context import ViewContext
+from waypost._client.consumer.view_context import POLL, NodeProgress, ViewContext
 from waypost._client.consumer.view_watch import ViewWatch
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection

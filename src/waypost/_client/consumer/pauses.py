@@ -12,19 +12,42 @@ prevent that:
 
 Both checks use the wall clock, because the monotonic clock stops during sleep on Linux and macOS,
 and in a paused virtual machine. A change of the wall clock is treated as a pause.
+
+The round trips to the registry that prove a client's views current, typically after a pause.
+
+A pause is a time in which the process was frozen. The node responds to a round trip only after all
+changes that it has sent before, so the views have received those changes once the trip has ended.
+
+Keeps a service from picking outdated instances after its process was paused.
+
+A *pause* is a time in which the process was frozen, as on a serverless platform or in a sleeping
+laptop. The application then resumes before the client has learned what changed. The client's
+``PauseDetector`` brings the views up to date, and this module lets a caller wait for that. A caller
+waits in the same way for a delayed refresh that contains a write of its own client.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from math import inf
 from time import time
 from typing import Final
 
+from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.live_views import LiveViews
-from waypost._client.consumer.round_trips import RoundTrips
 from waypost._client.link.channel import Channel
-from waypost.errors import WaypostError
+from waypost._os.client_thread import ClientLoop
+from waypost._os.tasks import start_task
+from waypost.errors import Unavailable, WaypostError
+
+DEAD_AFTER_S: Final = 0.3
+"""How long the old connection, and then the first new one, may stay silent after a pause.
+
+If the pause outlasted the node's deadline, the node has closed the old connection, but a NAT
+gateway may have dropped that packet. The time exceeds most round trips, and fits three times into
+the second for which a call waits after a pause.
+"""
 
 # Detecting pauses
 
@@ -66,6 +89,78 @@ _STUCK_S: Final = 1.0
 It covers the write to the disk cache, and a busy client loop. After it, the caller assumes that the
 loop is blocked, for example by a log handler whose lock the caller holds.
 """
+
+
+class RoundTrips:
+    """Runs one round trip at a time, on a new connection if the old one is dead."""
+
+    def __init__(self, channel: Channel, views: LiveViews, timeout_s: float) -> None:
+        """Create the object on the client loop. A round trip is abandoned after ``timeout_s``."""
+        self._channel = channel
+        self._views = views
+        self._timeout_s = timeout_s
+        self._loop = asyncio.get_running_loop()
+
+        self.latest: asyncio.Task[None] | None = None
+        """The latest round trip, which may have ended."""
+        self.began_at = -inf
+        """The loop time at which the latest round trip began."""
+        self._has_latest_succeeded = True
+        self.registry_seems_down = False
+        """Whether the round trip before the latest one did not reach the registry."""
+
+    @property
+    def is_running(self) -> bool:
+        return self.latest is not None and not self.latest.done()
+
+    def start(self, paused_s: float) -> None:
+        """Start a round trip, which replaces a running one."""
+        self.registry_seems_down = not self._has_latest_succeeded
+        self._has_latest_succeeded = False
+        self.began_at = self._loop.time()
+
+        self.cancel()
+        self.latest = start_task("refresh", partial(self._run, paused_s))
+
+    def cancel(self) -> None:
+        if self.latest is not None:
+            self.latest.cancel()
+
+    async def _run(self, paused_s: float) -> None:
+        """Make the round trip after a pause of ``paused_s``, which is 0 if none was detected.
+
+        If the pause was longer than the node's deadline, an old connection that stays silent is
+        aborted. See ``DEAD_AFTER_S``.
+        """
+        old = self._channel.connection
+        contact_at = None if old is None else old.last_contact_at
+
+        def abort_if_silent() -> None:
+            if old is None or old.last_contact_at != contact_at:
+                return
+            if paused_s * 1000 > old.welcome.deadline_ms:
+                old.abort(f"no response after this process was paused for {paused_s:.0f} s")
+
+        timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)
+        try:
+            with suppress(TimeoutError):  # The old views stay in use.
+                async with asyncio.timeout(self._timeout_s):
+                    self._has_latest_succeeded = await self._receive_all_changes()
+        finally:
+            timer.cancel()
+
+    async def _receive_all_changes(self) -> bool:
+        """Wait until the node has sent all changes. Return False if the registry is unreachable."""
+        # Try twice, because a connection or an attempt from before the pause may fail although the
+        # registry is up.
+        for _ in range(2):
+            with suppress(WaypostError):
+                connection = await self._channel.reconnect_after_pause(DEAD_AFTER_S)
+                await connection.fence()  # The node responds after all earlier changes.
+                # The response to the fence can arrive between the parts of a snapshot.
+                await self._views.loaded()
+                return True
+        return False
 
 
 class PauseDetector:
@@ -207,3 +302,79 @@ class PauseDetector:
         """
         if abs(time() - self.used_at) >= QUIET_S:
             self._views.flush_refreshes()
+
+
+class Freshness:
+    """Brings the instance pool of one service up to date before it is used.
+
+    Before each pick, on any thread, the caller does the following::
+
+        if freshness.must_catch_up():
+            await freshness.catch_up()  # Or catch_up_blocking()
+    """
+
+    def __init__(
+        self,
+        live_view: LiveView,
+        pauses: PauseDetector,
+        client_loop: ClientLoop,
+        is_pool_filled: Callable[[], bool],
+    ) -> None:
+        self._live_view = live_view
+        self._scheduler = live_view.scheduler
+        self._pauses = pauses
+        self._client_loop = client_loop
+        self._is_pool_filled = is_pool_filled
+        self._has_caught_up_once = False
+        """Whether ``catch_up`` has run since the pool was first filled."""
+
+    def must_catch_up(self) -> bool:
+        """Return True if ``catch_up`` must precede the next pick. Otherwise, record the use.
+
+        A client that was used within ``QUIET_S`` cannot have been paused for long. Every pick runs
+        this method, so the check and the recording share one reading of the clock.
+        """
+        now = time()
+        # The difference can be negative, because the system clock can be set back.
+        if self._has_caught_up_once and -QUIET_S < now - self._pauses.used_at < QUIET_S:
+            self._pauses.used_at = now
+            return self._scheduler.is_required
+        return self._is_pool_filled()  # A pool that was never filled has nothing to update.
+
+    async def catch_up(self, time_left_s: float = 0.0) -> None:
+        """Wait until the pool reflects the changes that a pause of the process has delayed.
+
+        The first time, also wait until the view is in the disk cache.
+
+        Args:
+            time_left_s: With the default, the wait for the registry is brief. A call that would
+                fail with the old instances passes the time until its deadline, to wait longer.
+        """
+        with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
+            async with asyncio.timeout(self._pauses.caller_timeout_s(time_left_s)):
+                await self._client_loop.run(self._update_on_client_loop(time_left_s))
+        self._note_caught_up()
+
+    def catch_up_blocking(self, time_left_s: float = 0.0) -> None:
+        """Block until ``catch_up`` has ended. The thread that would run it only refreshes."""
+        if self._client_loop.is_here:
+            if self._scheduler.is_required:
+                self._scheduler.flush()
+        else:
+            with suppress(Unavailable):
+                work = self._client_loop.submit(self._update_on_client_loop(time_left_s))
+                work.wait(self._pauses.caller_timeout_s(time_left_s))
+            self._note_caught_up()
+
+    async def _update_on_client_loop(self, time_left_s: float) -> None:
+        if time_left_s > 0:
+            await self._pauses.catch_up_for_failing_call(time_left_s)
+        else:
+            await self._pauses.catch_up()
+
+        self._scheduler.flush()  # Pass the view's changes on to the pool.
+        await self._live_view.wait_until_cached()
+
+    def _note_caught_up(self) -> None:
+        self._has_caught_up_once = self._is_pool_filled()
+        self._pauses.used_at = time()

@@ -2,11 +2,13 @@
 
 The client loop updates the pool while other threads use it, so updates to the pool take a lock.
 An uncontended lock costs about 0.1 microseconds.
+
+Decides which instances of a service a consumer can call under mutual TLS.
 """
 
 import os
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
@@ -22,12 +24,9 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.policy_names import validate_keyed
 from waypost._balance.pool import ServicePool
-from waypost._client.consumer.freshness import Freshness
 from waypost._client.consumer.live_view import LiveView
-from waypost._client.consumer.pauses import PauseDetector
-from waypost._client.consumer.service_tls import Reachable, ServiceTls
-from waypost._client.consumer.service_traffic import ServiceTraffic
-from waypost._client.consumer.traffic import TrafficReporter
+from waypost._client.consumer.pauses import Freshness, PauseDetector
+from waypost._client.consumer.traffic import ServiceTraffic, TrafficReporter
 from waypost._os.client_thread import ClientLoop, on_client_loop
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
@@ -45,7 +44,8 @@ from waypost.errors import NoInstance, Unavailable
 from waypost.model import Change, Instance, Query, Record, ServiceName
 
 if TYPE_CHECKING:
-    from waypost._client.consumer.certificate import CertificateSource
+    from waypost._client.consumer.certificate import Certificate, CertificateSource
+    from waypost._client.consumer.spares import Spares
 
 log = SafeLogger("waypost.client")
 
@@ -61,6 +61,80 @@ The time is shorter than ``IDLE_S``, because an empty view is of no use during a
 """
 _CALLER_SEED: Final = os.urandom(16).hex()
 """Distinguishes the processes of different containers, which often have the same pid."""
+
+
+class Reachable(NamedTuple):
+    """The records that a call can use."""
+
+    records: Sequence[Record]
+    why_fewer: str
+    """The reason why other records were omitted, or "" if none was."""
+
+
+class ServiceTls:
+    """The client certificate for one ``LiveService``. It is requested when an instance needs it."""
+
+    def __init__(
+        self, open_source: "Callable[[], CertificateSource] | None", on_change: Callable[[], None]
+    ) -> None:
+        """Create the object. ``on_change`` is called if the certificate or its error changes."""
+        self._open_source = open_source
+        self._on_change = on_change
+        self._source: CertificateSource | None = None
+        self.certificate: Certificate | None = None
+        """The latest certificate, if any instance has needed one."""
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether a certificate is needed, and the first request for it has not ended yet."""
+        return self._source is not None and not self._source.is_settled.is_set()
+
+    @property
+    def spares(self) -> "Spares | None":
+        """The client's unused TLS connections, if any instance has needed a certificate."""
+        return None if self._source is None else self._source.spares
+
+    async def wait_for_first_request(self) -> None:
+        """Wait until the first request has ended with a certificate or an error."""
+        if self._source is not None:
+            await self._source.is_settled.wait()
+
+    def select_reachable(
+        self, service: ServiceName, records: Sequence[Record], *, is_enforced: bool
+    ) -> Reachable:
+        """Omit the records that a call cannot use, and update ``certificate`` if any needs it.
+
+        If the service enforces mutual TLS, the instances without it are omitted. If the client has
+        no certificate, the instances with mutual TLS are omitted.
+        """
+        why = ""
+        with_tls = [record for record in records if has_mutual_tls(record.instance)]
+        if is_enforced and len(with_tls) < len(records):
+            records = with_tls
+            why = (
+                f"The service {service!r} enforces mutual TLS, and has no usable instance with "
+                "it at this site. Start one with 'waypost run --mtls'."
+            )
+        if self._open_source is None or not with_tls:
+            return Reachable(records, why)
+
+        if self._source is None:
+            self._source = self._open_source()
+            self._source.on_change.append(self._on_change)
+
+        certificate = self._source.current
+        if certificate is not None:
+            self.certificate = certificate
+            return Reachable(records, why)
+
+        without_tls = [record for record in records if not has_mutual_tls(record.instance)]
+        why = f"The client has no certificate for mutual TLS. {self._source.error or ''}".strip()
+        return Reachable(without_tls, why)
+
+    def close(self) -> None:
+        """Stop calling ``on_change``."""
+        if self._source is not None:
+            self._source.on_change.remove(self._on_change)
 
 
 class _Called(NamedTuple):

@@ -14,32 +14,306 @@ dead, or only cut off from the registry, so the consumer judges it by its own ex
 
 An instance also counts as a suspect if it is *lost*: the registry has lost its data, and the
 provider has not registered the instance again (see ``LostInstances``).
+
+Remembers failed connections to instances, and decides which of them show that one is gone.
+
+An instance is *suspect* if the registry has stopped hearing from its provider. It counts as gone
+if, in addition, a connection to it has failed since that last contact. A consumer often notices a
+crash before the registry does, so the failure may come first. For example:
+
+    10.0 s   The registry hears from the provider for the last time.
+    10.5 s   The provider crashes, and a connection to it fails. The failure is remembered.
+    12.0 s   The registry reports the instance as suspect, last heard at 10.0 s. It is gone.
+
+A failure at 9.5 s would count too (see ``MARGIN_MS``), but one at 8.0 s would not.
+
+While the registry is down, the failure of an instance that is not suspect yet is *deferred*: it
+counts only once the registry has been back for ``RECONNECT_S``. Suppose that a power failure has
+stopped all machines, and a provider works again before the registry does. The registry then reports
+the instance as suspect until the provider reconnects. If the old failure counted at once, the
+consumer would stop calling an instance that works.
+
+Keeps instances in use that are missing only because the registry has lost its data.
+
+After a restart without data or a restore from a backup, the registry does not list an instance
+until its provider registers it again. The instance may be running all the same. A consumer
+therefore keeps calling it as a suspect instance, until a connection fails or ``LOST_S`` has passed.
+
+Tests whether suspect instances still accept connections.
+
+If an instance has died, its address refuses connections only until another program takes it over.
+A consumer that makes few calls could miss that period, and then call the wrong program. The
+consumer therefore connects to the suspects that it uses every few seconds.
+
+Reads what a record says about a *suspect* instance, whose provider the registry cannot hear.
 """
 
 import asyncio
+import errno
+import socket
+import time
 from collections.abc import Callable, Container, Iterable, Sequence
+from functools import partial
+from random import sample
 from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._client.consumer.failed_connections import FailedConnections
-from waypost._client.consumer.lost_instances import LostInstances
-from waypost._client.consumer.suspect_probes import SuspectProbes
-from waypost._client.consumer.suspect_records import (
-    Target,
-    last_heard_ms,
-    target_of,
-    was_heard_after,
-)
 from waypost._client.consumer.view import View
-from waypost._os.safe_logging import SafeLogger
-from waypost.model import Record, is_resolvable
+from waypost._net.host_names import HostNames, connect_to_any
+from waypost._os.safe_logging import SafeLogger, never_raises
+from waypost._os.tasks import start_task
+from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost.model import NO_PORT, Change, Instance, InstanceId, Record, Silence, is_resolvable
+
+Target = tuple[InstanceId, str, int]
+"""An instance's id, host and port. A failure says nothing about the same id at a new address."""
+
+MARGIN_MS: Final = 1_000
+"""A failure still counts if it came at most this long before the last contact with the provider."""
+RECONNECT_S: Final = 10.0
+"""How long a provider may take to be heard after an outage. It is the default lease."""
+
+LOST_S: Final = 3_600.0
+"""How long the instances that the registry has lost stay in use. It is the default hold time."""
+
+PROBE_S: Final = 2.0
+"""The interval between connection tests. It is long enough to add little load to the instances."""
+TIMEOUT_S: Final = 2.0
+"""The timeout of a connection test. It allows TCP to retransmit one lost packet."""
+PROBED_MAX: Final = 16
+"""How many instances are tested at a time. The limit bounds the load on a large service."""
+_LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, socket.EAI_AGAIN)
+"""The errors that say nothing about the instance."""
 
 log = SafeLogger("waypost.client")
 
 WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
 SKIP_S: Final = 30.0
 """How long a suspect is avoided after timeouts. It is not dropped, because it may only be slow."""
+
+
+def target_of(record: Record) -> Target:
+    return record.instance.id, record.instance.host, record.instance.port
+
+
+def may_be_gone(record: Record) -> bool:
+    """Return True if an instance is suspect, and its process may no longer exist.
+
+    That excludes an instance that is suspect only because its health check times out. The check
+    still watches the address, so a consumer does not need to.
+    """
+    has_check_timed_out = record.silence is not None and record.silence.source == "timeout"
+    return record.suspect and not has_check_timed_out
+
+
+def last_heard_ms(record: Record) -> int:
+    """Return the cluster time at which a silent provider was last heard, or 0 if none is given."""
+    return record.silence.heard_ms if record.silence else 0
+
+
+def was_heard_after(record: Record, time_ms: int) -> bool:
+    """Return True if the registry has heard from an instance's provider after ``time_ms``."""
+    if not record.suspect:
+        # An instance also stops being suspect if the registry gives up on it (an eviction). The
+        # instance is then critical, and has not been heard.
+        return record.health != "critical"
+    # A record that was restored from a backup does not show that its provider is still running.
+    return last_heard_ms(record) > time_ms and not is_unconfirmed(record)
+
+
+class FailedConnections:
+    """The latest failed connection to each instance of one view."""
+
+    def __init__(self, on_deferral_ended: Callable[[], None]) -> None:
+        self._on_deferral_ended = on_deferral_ended
+        self._failed_ms: dict[Target, int] = {}
+        """The Unix time of each failure."""
+        self._deferred: set[Target] = set()
+        """The instances in ``_failed_ms`` whose failure does not count yet."""
+        self._deferral_timer: asyncio.TimerHandle | None = None
+        self._is_registry_up = False
+        """Whether the view follows a node that has a quorum."""
+
+    def __len__(self) -> int:
+        return len(self._failed_ms)
+
+    def add(self, record: Record) -> None:
+        """Remember that a connection to an instance has failed just now."""
+        target = target_of(record)
+        # The failure came after the last known contact, even if this machine's clock is behind the
+        # cluster's clock.
+        now_ms = time.time_ns() // 1_000_000
+        self._failed_ms[target] = max(now_ms, last_heard_ms(record))
+
+        if self._is_registry_up or record.suspect:
+            self._deferred.discard(target)
+        else:
+            self._deferred.add(target)
+
+    def take_gone(self, records: dict[Target, Record]) -> dict[Target, int]:
+        """Remove and return the instances that count as gone, each with the time of its failure.
+
+        ``records`` must contain all current instances. The failures of others are forgotten.
+        """
+        gone: dict[Target, int] = {}
+        for target, failed_ms in list(self._failed_ms.items()):
+            record = records.get(target)
+            if record is None:
+                del self._failed_ms[target]
+                self._deferred.discard(target)
+                continue
+
+            has_failed_since_heard = failed_ms >= last_heard_ms(record) - MARGIN_MS
+            if may_be_gone(record) and has_failed_since_heard and target not in self._deferred:
+                gone[target] = self._failed_ms.pop(target)
+        return gone
+
+    def set_registry_up(self, is_up: bool) -> None:
+        """Record whether the registry is up, and time the end of the deferral once it is back."""
+        if is_up == self._is_registry_up:
+            return
+
+        self._is_registry_up = is_up
+        self._cancel_timer()
+        if is_up and self._deferred:
+            loop = asyncio.get_running_loop()
+            self._deferral_timer = loop.call_later(RECONNECT_S, self._end_deferral)
+
+    def stop(self) -> None:
+        """Cancel the timer, because the view no longer follows the registry."""
+        self._is_registry_up = False
+        self._cancel_timer()
+
+    def _cancel_timer(self) -> None:
+        if self._deferral_timer is not None:
+            self._deferral_timer.cancel()
+
+    def _end_deferral(self) -> None:
+        self._deferred.clear()
+        self._on_deferral_ended()
+
+
+class LostInstances:
+    """The instances of one view that the registry has lost, and that are still in use."""
+
+    def __init__(self) -> None:
+        self.records: dict[Target, Record] = {}
+        self._expires_at = 0.0
+        """The event loop time at which all records expire."""
+
+    def add(self, records: Iterable[Record], heard_ms: int) -> None:
+        """Keep instances as suspects, and restart the expiry period, which all records share.
+
+        ``heard_ms`` is the time at which the instances were last known.
+        """
+        for record in records:
+            if record.site:  # Only the instances of the local site are kept.
+                continue
+
+            # Keep the record's own silence only if it already says that the process may be gone.
+            silence = record.silence
+            if silence is None or not may_be_gone(record):
+                # Describe the instance as if its provider's session had gone silent, so that it is
+                # tested and dropped like any other suspect.
+                silence = Silence("session", heard_ms, lease_ms=0)
+            self.records[target_of(record)] = replace(record, suspect=True, silence=silence)
+            self._expires_at = asyncio.get_running_loop().time() + LOST_S
+
+    def forget_registered(self, changes: Iterable[Change]) -> None:
+        """Forget the instances that appear in the changes, as the registry knows them again."""
+        if not self.records:
+            return
+
+        known_ids = {change.record.instance.id for change in changes}
+        self.records = {
+            target: record
+            for target, record in self.records.items()
+            if record.instance.id not in known_ids
+        }
+
+    def forget_unused(self, in_use: Container[Target]) -> None:
+        self.records = {
+            target: record for target, record in self.records.items() if target in in_use
+        }
+
+    def expire(self, now: float) -> bool:
+        """Forget all instances if their time is over. Return True if any was forgotten."""
+        if not self.records or now < self._expires_at:
+            return False
+        self.records = {}
+        return True
+
+
+class SuspectProbes:
+    """Runs up to ``PROBED_MAX`` probes at a time, on randomly chosen suspects.
+
+    A probe is a task that tests one connection, and then sleeps for ``PROBE_S``.
+    """
+
+    def __init__(self, on_failure: Callable[[Record], None], on_tick: Callable[[], None]) -> None:
+        """Create the probes without any suspects.
+
+        Args:
+            on_failure: Is called for an instance that has failed a test.
+            on_tick: Is called at the end of each probe, and so regularly while there are suspects.
+        """
+        self._on_failure = on_failure
+        self._on_tick = on_tick
+        self._suspects: dict[Target, Record] = {}
+        self._running: dict[Target, asyncio.Task[None]] = {}
+        self._names = HostNames(forgets_deleted=True)
+
+    def set_suspects(self, suspects: dict[Target, Record]) -> None:
+        """Probe these instances from now on, and cancel the probes of all others."""
+        self._suspects = suspects
+        for target in self._running.keys() - suspects.keys():
+            self._running.pop(target).cancel()
+        self._start_probes()
+
+    def _start_probes(self) -> None:
+        waiting = [target for target in self._suspects if target not in self._running]
+        room = PROBED_MAX - len(self._running)
+        for target in sample(waiting, min(len(waiting), room)):
+            probe = partial(self._probe, target, self._suspects[target])
+            self._running[target] = start_task("suspect test", probe)
+
+    async def _probe(self, target: Target, record: Record) -> None:
+        # ``may_be_gone`` is False if the instance is suspect only because its health check times
+        # out. Its server may be busy, and tests would fill its backlog until connections fail.
+        is_testable = may_be_gone(record) and record.instance.port != NO_PORT
+        if is_testable and await _fails(record.instance, self._names):
+            self._on_failure(record)
+
+        await asyncio.sleep(PROBE_S)  # A probe without a test sleeps too, to drive ``on_tick``.
+        self._end_probe(target)
+
+    # ``start_task`` restarts a task that raises. A probe that has left ``_running`` could no longer
+    # be canceled, so it must not raise.
+    @never_raises
+    def _end_probe(self, target: Target) -> None:
+        del self._running[target]
+        self._start_probes()
+        self._on_tick()
+
+
+async def _fails(instance: Instance, names: HostNames) -> bool:
+    """Return True if a connection to the instance fails. A slow name lookup is no failure."""
+    loop = asyncio.get_running_loop()
+    began_s = None
+    try:
+        addresses = await names.resolve(instance.host)
+        began_s = loop.time()
+        async with asyncio.timeout(TIMEOUT_S):
+            transport = await connect_to_any(asyncio.Protocol(), addresses, instance.port)
+            transport.close()
+    except TimeoutError:
+        # A timeout that fires much too late means that this process was frozen, which says nothing
+        # about the instance.
+        return began_s is not None and loop.time() < began_s + 1.5 * TIMEOUT_S
+    except (OSError, UnicodeError) as error:
+        return getattr(error, "errno", None) not in _LOCAL_ERRORS
+    return False
 
 
 class Suspects:

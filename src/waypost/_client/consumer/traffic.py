@@ -10,11 +10,34 @@ which is a time in which the process was frozen or its machine was asleep.
 
 A client that registers a server on its behalf uses this class too. That client makes no calls, and
 reports the requests that the server has handled, with the source "provider".
+
+Counts a consumer's attempts and calls to one service, for its reports to the registry.
+
+A *call* is a request as the application sees it, and an *attempt* is one try of it at one instance.
+An attempt is counted under an ``AttemptKey``: the service, the instance id, the version, the status
+and the latency bucket. A negative marker can replace the bucket, as in
+``("orders", "o-1", "2.14", "503", FAILED)``. The end of an attempt is counted as follows:
+
+    How the attempt ended                       Bucket              Counts as an answered call
+    With "success" or "client_error"            Latency or UNTIMED  Yes
+    Abandoned, because it was no longer needed  Latency or UNTIMED  No
+    With a failure, or with status CANCELED     FAILED              No
+
+Four kinds of attempt are treated specially:
+
+- A *long poll* is expected to be slow or to be canceled. Its status gets the prefix ``LONG_POLL``.
+- A *page part* belongs to the load of a web page, and its failure also fails that page load. Its
+  status gets the prefix ``PAGE_PART``.
+- An attempt that began before the canary gets that prefix too, so that the rollout leaves it out.
+  That does not apply to a fast success, which must stay cheap to count.
+- An attempt at an instance of a remote site is not counted, because other sites get no reports.
+
+Any thread may call these methods.
 """
 
 import asyncio
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from contextvars import Context
 from time import monotonic_ns
@@ -22,21 +45,40 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from waypost._balance.outcome import Outcome
 from waypost._client.consumer.consumer_name import own_name
+from waypost._client.consumer.live_view import LiveView
 from waypost._client.link.channel import Channel
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost._os.client_thread import ClientLoop
-from waypost._os.safe_logging import SafeLogger
+from waypost._os.counter_lock import counter_lock
+from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
 from waypost._os.threads import unpatched
 from waypost._protocol.native import wire
-from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.attempt_keys import (
+    FAILED,
+    LONG_POLL,
+    OVERDUE,
+    OVERDUE_BUCKET,
+    PAGE_PART,
+    UNTIMED,
+    AttemptKey,
+    bucket_for,
+    long_poll_status,
+)
+from waypost._protocol.reports.page_loads import PagePart
+from waypost._protocol.reports.routes import route_of
+from waypost._protocol.reports.statuses import CANCELED
+from waypost._protocol.reports.tally import CallResult, Tally, is_early
 from waypost._protocol.reports.traffic import (
     OVERDUE_S,
     REPORT_S,
     TrafficReport,
     TrafficSource,
+    bucket_of,
 )
-from waypost.model import ServiceName
+from waypost._protocol.routing.rules import RoutingRule
+from waypost.model import SITE_KEY, Instance, ServiceName
 
 log = SafeLogger("waypost.client")
 
@@ -47,6 +89,14 @@ That normally takes 0.1 ms, and does not depend on the registry. The limit preve
 garbage collector can end an abandoned call, and so run ``report_now``, at any point of any thread.
 That thread may hold a lock that the client loop needs in order to send the report.
 """
+
+FIRST_ATTEMPTS_MAX: Final = 10
+"""The number of failed attempts after which the first call since a pause is assumed to have ended.
+
+By default, no call makes more attempts.
+"""
+_HARMLESS_OUTCOMES: Final = frozenset(("success", "client_error", None))
+"""The outcomes that are no failure of the instance. None stands for an abandoned attempt."""
 
 
 class _OpenAttempt(Protocol):
@@ -216,3 +266,234 @@ class TrafficReporter:
             self._interval_s = wire.decode_number(response.result()) / 1000
         else:
             log.debug("The registry did not accept a traffic report. %s", error)
+
+
+class _Attempt(Protocol):
+    """The parts of a ``StartedCall`` that are needed to count it."""
+
+    @property
+    def instance(self) -> Instance: ...
+    @property
+    def began_ns(self) -> int: ...
+    @property
+    def page_part(self) -> PagePart | None: ...
+    @property
+    def is_long_poll(self) -> bool: ...
+    def count_overdue(self) -> None: ...
+    def __hash__(self) -> int: ...
+
+
+class ServiceTraffic:
+    """Adds the attempts and calls of one ``LiveService`` to the client's ``TrafficReporter``.
+
+    A process may exit or be frozen as soon as a call has returned. The first call is therefore
+    reported at once. So is the first call after each *pause*, in which the process was frozen.
+    """
+
+    def __init__(self, live_view: LiveView, reporter: TrafficReporter | None) -> None:
+        self._live_view = live_view
+        self._client_reporter = reporter
+        self.reporter = reporter
+        """The client's reporter, or None if reports are off for the client or for this service."""
+        self._reported_pause_count: int | None = None
+        """The reporter's ``pause_count`` when the latest first call ended, or None before that."""
+        self._first_call_attempts = 0
+        """The number of attempts that the current first call has made."""
+        self._canary_run: tuple[int, int] | None = None
+        """The start and the number of resumptions of the latest rollout that had a canary."""
+        self._canary_began_ns = -1
+
+    def follow_rollout(self, rule: RoutingRule | None, clock_ns: Callable[[], int]) -> None:
+        """Separate the attempts from before a canary from those that its rollout counts."""
+        if rule is None or rule.rollout is None or rule.canary is None:
+            return
+        run = rule.rollout.started_ms, rule.rollout.resumptions
+        if run != self._canary_run:
+            self._canary_run = run
+            self._canary_began_ns = clock_ns()
+            if self.reporter is not None:  # The rollout ignores a report that began before it.
+                self.reporter.end_period()
+
+    def set_enabled(self, is_enabled: bool) -> None:
+        self.reporter = self._client_reporter if is_enabled else None
+
+    # Open attempts
+
+    def note_response(self, attempt: _Attempt) -> None:
+        """Record that the response headers have arrived, so the attempt cannot become overdue."""
+        if self.reporter is not None:
+            self.reporter.unanswered.discard(attempt)
+
+    @never_raises
+    def open_stream(self, attempt: _Attempt, latency_ns: int | None) -> None:
+        """Record that an attempt has succeeded so far, and may stay open for a long time."""
+        reporter = self.reporter
+        if reporter is not None and _is_local(attempt):
+            status = "" if attempt.page_part is None else PAGE_PART
+            key = self._key(attempt, status, bucket_for("", latency_ns))
+            reporter.tally.open_stream(attempt, key, monotonic_ns())
+            reporter.schedule()
+
+    def count_overdue(self, attempt: _Attempt) -> None:
+        """Count an attempt that has had no response for ``OVERDUE_S``."""
+        reporter = self.reporter
+        if reporter is not None and _is_local(attempt):
+            prefix = self._status_prefix(attempt, status="", bucket=OVERDUE)
+            reporter.tally.count(self._key(attempt, prefix, OVERDUE))
+
+    def forget(self, attempt: _Attempt) -> None:
+        """Stop following an attempt without counting it."""
+        if self.reporter is not None:
+            self.reporter.unanswered.discard(attempt)
+            self.reporter.tally.forget_stream(attempt)
+
+    def _key(self, attempt: _Attempt, status: str, bucket: int) -> AttemptKey:
+        instance = attempt.instance
+        return self._live_view.service, instance.id, instance.version, status, bucket
+
+    # Attempts and calls that have ended
+
+    def count(
+        self,
+        attempt: _Attempt,
+        outcome: Outcome | None,
+        elapsed_ns: int | None,
+        status: str,
+        request: tuple[str, str] | None = None,
+    ) -> None:
+        """Count an attempt for the next traffic report. A finalizer may call this method.
+
+        Args:
+            attempt: The attempt that has ended.
+            outcome: The outcome, or None if the caller has abandoned the attempt.
+            elapsed_ns: The duration, or None if it says nothing about the instance.
+            status: One of ``STATUSES``, or "" if the attempt has succeeded or was no longer needed.
+            request: The method and the target of the request, if they are known.
+        """
+        reporter = self.reporter
+        if reporter is None:
+            return
+
+        reporter.unanswered.discard(attempt)
+        # This method runs for every request, so an ordinary success is counted without helpers.
+        try:
+            service = self._live_view.service
+            instance = attempt.instance
+            tally = reporter.tally
+
+            has_failed = outcome not in _HARMLESS_OUTCOMES or status == CANCELED
+            if has_failed:
+                bucket = FAILED
+            else:
+                bucket = UNTIMED if elapsed_ns is None else bucket_of(elapsed_ns)
+                if outcome is not None:  # An abandoned attempt does not answer its call.
+                    with counter_lock:
+                        tally.calls[service, "answered"] += 1
+
+            is_local = SITE_KEY not in instance.meta
+            is_slow = bucket >= OVERDUE_BUCKET  # The markers are negative, so they are never slow.
+            is_page_or_stream = attempt.page_part is not None or attempt in tally.streams
+            is_unusual = has_failed or status != "" or is_slow or is_page_or_stream
+            if is_local and is_unusual:
+                self._count_unusual(tally, attempt, status, bucket, request)
+            elif is_local:
+                with counter_lock:
+                    tally.attempts[service, instance.id, instance.version, status, bucket] += 1
+
+            if not reporter.is_scheduled:
+                reporter.schedule()
+            is_first_call_since_pause = self._reported_pause_count != reporter.pause_count
+            if is_first_call_since_pause:
+                self._report_first_call(reporter, has_failed=has_failed)
+        except Exception:  # noqa: BLE001
+            report_fault("the traffic counts")
+
+    def _count_unusual(
+        self,
+        tally: Tally,
+        attempt: _Attempt,
+        status: str,
+        bucket: int,
+        request: tuple[str, str] | None,
+    ) -> None:
+        """Count an attempt that has failed, was slow, or is a page part or a stream."""
+        prefix = self._status_prefix(attempt, status, bucket)
+        if prefix == PAGE_PART:
+            self._judge_page(tally, attempt, status)
+
+        key = self._key(attempt, prefix + status, bucket)
+        failed_route = _route_of_request(request) if bucket == FAILED else ""
+        if attempt in tally.streams:
+            tally.end_stream(attempt, key, monotonic_ns(), failed_route)
+        elif failed_route:
+            tally.count_failure(key, failed_route)
+        else:
+            tally.count(key)
+
+    def _judge_page(self, tally: Tally, attempt: _Attempt, status: str) -> None:
+        """Let the status of a page part decide whether its page load has failed.
+
+        A stream that ends after it has been open for a long time says nothing about the page load.
+        """
+        now_ns = monotonic_ns()
+        opened_ns = tally.streams.get(attempt, now_ns)
+        is_old_stream = not is_early(now_ns - opened_ns)
+        is_current = attempt.began_ns >= self._canary_began_ns and not is_old_stream
+        if attempt.page_part is not None and is_current:
+            row = self._live_view.service, attempt.instance.id, attempt.instance.version
+            tally.judge_page(row, attempt.page_part, status)
+
+    def count_missing_file(self, attempt: _Attempt) -> None:
+        """Let an earlier attempt's status 404 count against its page load after all.
+
+        If one version lacks a file of a page, the proxy asks another version, and does not blame
+        the first attempt yet. The proxy calls this method if the other version lacks the file too.
+        """
+        if self.reporter is not None and _is_local(attempt):
+            self._judge_page(self.reporter.tally, attempt, "404")
+
+    def count_failed_call(self, result: CallResult) -> None:
+        """Count a call that has failed, and will make no further attempt."""
+        reporter = self.reporter
+        if reporter is None:
+            return
+
+        with counter_lock:
+            reporter.tally.calls[self._live_view.service, result] += 1
+        reporter.schedule()
+        is_first_call_since_pause = self._reported_pause_count != reporter.pause_count
+        if is_first_call_since_pause:
+            self._report_first_call(reporter, has_failed=True)
+
+    def _report_first_call(self, reporter: TrafficReporter, *, has_failed: bool) -> None:
+        """Send a report at once, after an attempt of the first call since a pause.
+
+        A failed attempt may be retried, so the first call lasts until an attempt does not fail, or
+        for ``FIRST_ATTEMPTS_MAX`` attempts.
+        """
+        self._first_call_attempts += 1
+        if not has_failed or self._first_call_attempts >= FIRST_ATTEMPTS_MAX:
+            self._reported_pause_count = reporter.pause_count
+            self._first_call_attempts = 0
+        reporter.report_now()
+
+    def _status_prefix(self, attempt: _Attempt, status: str, bucket: int) -> str:
+        """Return ``LONG_POLL``, ``PAGE_PART`` or "", in that order of precedence."""
+        is_slow_or_canceled = long_poll_status(status, bucket) != status
+        if is_slow_or_canceled and attempt.is_long_poll:
+            return LONG_POLL
+        if attempt.page_part is not None or attempt.began_ns < self._canary_began_ns:
+            return PAGE_PART
+        return ""
+
+
+def _is_local(attempt: _Attempt) -> bool:
+    return SITE_KEY not in attempt.instance.meta
+
+
+def _route_of_request(request: tuple[str, str] | None) -> str:
+    """Return the route for a method and a target, or "" if they are unknown."""
+    if request is None:
+        return ""
+    method, target = request
+    return route_of(method, target) if target else ""

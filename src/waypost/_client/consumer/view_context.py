@@ -1,13 +1,91 @@
-"""The state that all live views of one client share."""
+"""The state that all live views of one client share.
+
+Track how current the data of the connected node is.
+
+A node that has a quorum lags only briefly, so the client normally does not check. A node without a
+quorum may be arbitrarily far behind, for example after a restart. The client then polls the node's
+status until the node is current again.
+"""
 
 import asyncio
 import time
+from collections.abc import Callable
+from typing import Final
 
-from waypost._client.consumer.node_progress import NodeProgress
+from waypost._client.consumer.cached_service import STALE_MS, UNKNOWN_TIME_MS
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.namespace import DefaultNamespace
+from waypost._net.backoff import Backoff
+from waypost._protocol.native import wire
+
+POLL: Final = Backoff(base_ms=50, cap_ms=2_000)
+"""The delays before status requests.
+
+A follower that merely lags has caught up after the first delay. The cap limits the load on a node
+during an outage.
+"""
+
+
+class NodeProgress:
+    """The cluster, revision and age of the node at the other end of one connection."""
+
+    def __init__(self, connection: NodeConnection, on_change: Callable[[], None]) -> None:
+        """Start from the node's welcome. ``on_change`` is called after each status response."""
+        self.cluster = connection.welcome.cluster
+        self.revision = connection.welcome.revision
+        self.current_at = float("-inf")
+        """The event loop time at which the node was last known to have every committed write."""
+        self.is_stale = False
+        """Whether the node has been without a quorum for longer than an election takes."""
+        self.as_of_ms = 0
+        """The Unix time at which a stale node was last current, or ``UNKNOWN_TIME_MS``."""
+
+        self._connection = connection
+        self._on_change = on_change
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_polling = False
+        self._is_closed = False
+        self._polls = 0
+        self._note_age(connection.welcome.stale_ms)
+
+    def poll(self, delay_s: float = 0.0) -> None:
+        """Request the node's status after at least ``delay_s``, unless a request is pending."""
+        if not self._is_polling and not self._is_closed:
+            self._is_polling = True
+            self._polls += 1
+            delay_s = max(delay_s, POLL.wait_ms(self._polls, jitter=1) / 1000)
+            self._timer = self._loop.call_later(delay_s, self._request)
+
+    def close(self) -> None:
+        """Stop polling."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _request(self) -> None:
+        requested_at = self._loop.time()
+
+        def take(response: "asyncio.Future[bytes]") -> None:
+            self._is_polling = False
+            if response.cancelled() or response.exception() is not None or self._is_closed:
+                self.poll()
+                return
+
+            status = wire.decode_status(response.result())
+            self.revision = status.revision
+            self.current_at = requested_at - status.age_ms / 1000
+            self._note_age(status.age_ms)
+            self._on_change()
+
+        self._connection.start_request(wire.STATUS).add_done_callback(take)
+
+    def _note_age(self, age_ms: int) -> None:
+        self.is_stale = age_ms > STALE_MS
+        # A node that has never been current reports a huge age, which makes the time negative.
+        self.as_of_ms = max(UNKNOWN_TIME_MS, time.time_ns() // 1_000_000 - age_ms)
 
 
 class ViewContext:

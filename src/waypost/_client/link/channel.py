@@ -7,18 +7,31 @@ to another node first (see ``node_search``), and only then closes the old connec
 to even out the load on the nodes (see ``spread``).
 
 A client is *static* if its address lists instances instead of a registry. It never connects.
+
+The two ways in which other code interrupts the background task of a ``Channel``.
+
+Closes a client's old connection after the client has moved to another node.
+
+The old connection keeps the client's session alive until the session is attached to the new
+connection. If the client closed it earlier, the registry would see the provider disconnect.
+
+Spreads new clients evenly over the nodes of a registry.
+
+Each node advertises the addresses of the other nodes. A client that discovers new nodes on its
+first connection may move once to one of them. Otherwise, all clients would stay on the addresses
+that they were configured with.
+
+Warns the user before a token expires that the client cannot renew by itself.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, Protocol
+from typing import Any, Final, Literal, Protocol
 
-from waypost._client.link.channel_signals import AttemptInterrupter, LeaveRequest
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import Attempt, NodeFailover, describe_failures, unreachable
-from waypost._client.link.hand_over import HandOvers
 from waypost._client.link.node_search import NodeSearch, parse_node_addresses
 from waypost._client.link.node_tls import SlowHandshake, WrongRegistry
 from waypost._client.link.remembered_members import (
@@ -26,8 +39,6 @@ from waypost._client.link.remembered_members import (
     known_addresses,
     remember_members,
 )
-from waypost._client.link.spread import FirstMove
-from waypost._client.link.token_warning import TokenWarning
 from waypost._client.settings.options import ConnectOptions
 from waypost._net.host_names import server_names
 from waypost._os.client_thread import CLOSED
@@ -35,6 +46,8 @@ from waypost._os.rng import random
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.tasks import start_task
 from waypost._protocol.access.addresses import Address
+from waypost._protocol.access.credentials import WARN_OF_END_MS
+from waypost._protocol.durations import format_time_left
 from waypost.errors import (
     CutOff,
     TokenExpired,
@@ -44,6 +57,23 @@ from waypost.errors import (
     with_cause,
 )
 from waypost.model import Revision
+
+HAND_OVER_S: Final = 5.0
+"""The longest time for which the old connection waits for the first responses on the new one.
+
+The timeout is long enough for a leader election to finish.
+"""
+RETIRE_S: Final = 1.0
+"""How much longer the old connection then stays open for its own outstanding responses.
+
+Responses normally arrive within milliseconds, so one second is enough.
+"""
+
+SPREAD_S: Final = 2.0
+"""The average delay before a new client reconnects to a randomly chosen node.
+
+The delay lets short-lived clients exit without opening a second connection.
+"""
 
 log = SafeLogger("waypost.client")
 
@@ -55,6 +85,149 @@ The timeout is short so that closing the client does not delay process exit.
 
 GiveUp = Literal["always", "if_never_connected", "never"]
 """Whether a wait for a connection raises an error once every address has failed."""
+
+
+class AttemptInterrupter:
+    """Lets any task abort the connection attempt that is in progress."""
+
+    def __init__(self) -> None:
+        self._timeout: asyncio.Timeout | None = None
+        """A timeout without a deadline around the current attempt, or None between attempts."""
+
+    async def run(self, attempt: Awaitable[NodeConnection]) -> NodeConnection:
+        """Await an attempt, and raise ``TimeoutError`` if ``interrupt`` is called meanwhile."""
+        try:
+            async with asyncio.timeout(None) as self._timeout:
+                return await attempt
+        finally:
+            self._timeout = None
+
+    def interrupt(self) -> None:
+        """Abort the current attempt, if there is one."""
+        if self._timeout is not None and not self._timeout.expired():
+            self._timeout.reschedule(0)  # A deadline in the past expires at once.
+
+
+class LeaveRequest:
+    """A flag that asks a connected channel to move to another node."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._future: asyncio.Future[None] = loop.create_future()
+
+    @property
+    def is_set(self) -> bool:
+        return self._future.done()
+
+    def set(self) -> None:
+        if not self._future.done():
+            self._future.set_result(None)
+
+    def clear(self) -> None:
+        self._future = self._loop.create_future()
+
+    async def wait_unless_closed(self, connection: NodeConnection) -> None:
+        """Wait until the flag is set, or until the connection has closed."""
+        events: list[asyncio.Future[Any]] = [connection.closed, self._future]
+        await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
+
+
+class HandOvers:
+    """The old connections of one client that are still open."""
+
+    def __init__(self) -> None:
+        self._old_connections: set[NodeConnection] = set()
+
+    def start(self, old: NodeConnection, new: NodeConnection) -> None:
+        """Close ``old`` once the node has responded to the client's first requests on ``new``."""
+        loop = asyncio.get_running_loop()
+
+        def close_old(_responses: object = None) -> None:
+            deadline.cancel()
+            if old.is_silent:
+                old.abort("failed over from an unresponsive node")
+            else:
+                old.retire(RETIRE_S)
+
+        self._old_connections.add(old)
+        old.closed.add_done_callback(lambda _: self._old_connections.discard(old))
+        deadline = loop.call_later(HAND_OVER_S, close_old)
+
+        # The client sends its first requests on the new connection later in this event loop
+        # iteration. Call wait_for_responses() in the next iteration, so that it also waits for
+        # those requests.
+        loop.call_soon(lambda: new.wait_for_responses().add_done_callback(close_old))
+
+    def abort_all(self) -> None:
+        """Close all old connections at once, because the client is closing."""
+        for old in list(self._old_connections):
+            old.abort("closed by this client")
+
+
+class _Channel(Protocol):
+    """The parts of a ``Channel`` that are needed to move it to another node."""
+
+    @property
+    def connection(self) -> NodeConnection | None: ...
+    @property
+    def is_leaving(self) -> bool: ...
+    def leave(self) -> None: ...
+
+
+class FirstMove:
+    """The one move of a new client to a randomly chosen node."""
+
+    def __init__(
+        self, channel: _Channel, failover: NodeFailover, random: Callable[[], float]
+    ) -> None:
+        self._channel = channel
+        self._failover = failover
+        self._random = random
+        self._timer: asyncio.TimerHandle | None = None
+
+    def schedule(self, discovered: list[Address]) -> None:
+        """Decide after about ``SPREAD_S`` whether to move to one of the discovered nodes."""
+        wait_s = SPREAD_S * (0.5 + self._random())
+        self._timer = asyncio.get_running_loop().call_later(wait_s, self._move, discovered)
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _move(self, discovered: list[Address]) -> None:
+        """Move to each discovered node with probability 1/n, to spread clients over n nodes.
+
+        For example, a client with one configured address discovers two more nodes. It then moves to
+        either of them, or stays, with a probability of 1/3 each.
+        """
+        index = int(self._random() * len(self._failover.addresses))
+        connection = self._channel.connection
+        if connection is None or connection.address in discovered or self._channel.is_leaving:
+            return  # The client is already changing nodes, or has done so.
+
+        if index < len(discovered):
+            connection.redirect_address = str(discovered[index])
+            self._channel.leave()
+
+
+class TokenWarning:
+    """A timer that logs a warning ``WARN_OF_END_MS`` before the client's token expires."""
+
+    def __init__(self) -> None:
+        self._timer: asyncio.TimerHandle | None = None
+
+    def schedule(self, token_left_ms: int) -> None:
+        """Start the timer. If the token has less time left than the notice, warn at once."""
+        notice_ms = min(token_left_ms, WARN_OF_END_MS)
+        delay_s = (token_left_ms - notice_ms) / 1000
+        text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."
+        self._timer = asyncio.get_running_loop().call_later(
+            delay_s, log.warning, text, format_time_left(notice_ms)
+        )
+
+    def cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
 
 
 class ChannelListener(Protocol):

@@ -15,9 +15,9 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
-from waypost._client.link.backoff import Retry
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
+from waypost._client.link.retry import Retry
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import ClientCommand, Outcome, cost_of
 from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT

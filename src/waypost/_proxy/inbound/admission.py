@@ -20,8 +20,8 @@ from math import inf
 from time import time
 from typing import Final
 
+from waypost._client.consumer.certificate import CredentialCache
 from waypost._client.consumer.consumer_core import ConsumerCore
-from waypost._client.consumer.credential_cache import CredentialCache
 from waypost._decoding import UNDECODABLE
 from waypost._os.tasks import wait_for_event
 from waypost._protocol.access.holder_certificates import is_current

@@ -16,7 +16,7 @@ import asyncio
 import logging
 from itertools import count
 
-from waypost._client.link.backoff import BACKOFF
+from waypost._client.link.retry import BACKOFF
 from waypost._os.rng import random
 from waypost._protocol.access.certificates import signing_request
 from waypost._protocol.access.connection_string import ConnectionString

@@ -19,7 +19,7 @@ from tests.support.callers import caller
 from tests.support.nodes import running_server
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._client.consumer import freshness, pauses
+from waypost._client.consumer import pauses
 from waypost._client.registry import core_of
 from waypost._os.client_thread import client_loop_of
 from waypost._protocol.access.addresses import Address
@@ -68,7 +68,7 @@ class Laptop:
 async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterator[Laptop]:
     async with running_server(http_port=None) as registry:
         machine = Laptop(registry.native_address)
-        for module in (pauses, freshness):
+        for module in (pauses, pauses):
             monkeypatch.setattr(module, "time", lambda: time.time() + machine.slept_s)
         machine.server = await asyncio.start_server(machine.relay, "127.0.0.1", 0)
         relayed = f"127.0.0.1:{machine.server.sockets[0].getsockname()[1]}"

@@ -13,7 +13,7 @@ from tests.unit.balance.records import record
 from tests.unit.client.records import change
 from waypost import Service
 from waypost._balance.pool import ServicePool
-from waypost._client.consumer.refresh_scheduler import POSTPONE_S
+from waypost._client.consumer.subscribers import POSTPONE_S
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.native import wire
 from waypost._protocol.routing.rules import RoutingRule

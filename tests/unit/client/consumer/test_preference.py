@@ -14,7 +14,7 @@ from tests.support.replicas import Replicas, replicas
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from waypost import testing
-from waypost._client.consumer import suspect_probes
+from waypost._client.consumer import suspects
 from waypost._client.registry import core_of
 from waypost._protocol.native.commands import SetRouting
 from waypost._protocol.routing.rules import RoutingRule
@@ -104,7 +104,7 @@ async def test_disk_cache_has_the_lost_version(harness: Harness, tmp_path: Path)
         assert (orders.source, orders.pick().id) == ("disk", "stable")
 
 
-@pytest.mark.parametrize("count", [1, suspect_probes.PROBED_MAX + 4])
+@pytest.mark.parametrize("count", [1, suspects.PROBED_MAX + 4])
 async def test_picks_leave_a_dead_suspect_version(harness: Harness, count: int) -> None:
     await harness.add_dead(count)
 
@@ -116,7 +116,7 @@ async def test_picks_leave_a_dead_suspect_version(harness: Harness, count: int) 
 async def test_unsent_post_moves_on_before_the_next_connection_test(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(suspect_probes, "PROBED_MAX", 0)
+    monkeypatch.setattr(suspects, "PROBED_MAX", 0)
     await harness.add_dead(2)
     await harness.registry.kill("dead-0")
     await harness.registry.clock.advance(0.1)

@@ -15,8 +15,8 @@ import waypost
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, reports_status, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
-from waypost._client.consumer import failed_connections, lost_instances, suspect_probes, suspects
-from waypost._client.consumer.hold_timer import HOLD_S
+from waypost._client.consumer import suspects
+from waypost._client.consumer.live_view import HOLD_S
 from waypost._client.registry import core_of
 from waypost._protocol.native import wire
 from waypost.integrations.httpx import AsyncTransport
@@ -25,7 +25,7 @@ from waypost.model import Record, Silence
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 HEARD = record("o-1", host="127.0.0.1", port=8080)
-TESTED_S = 2 * suspect_probes.PROBE_S
+TESTED_S = 2 * suspects.PROBE_S
 
 
 def silent(ago_s: float = 0.0) -> Record:
@@ -198,7 +198,7 @@ async def test_drop_outlasts_a_restart(harness: Harness, tmp_path: Path, source:
 async def test_list_outlasts_a_blank_registry(
     harness: Harness, end: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lost_instances, "LOST_S", 300)
+    monkeypatch.setattr(suspects, "LOST_S", 300)
     async with open_port():
         await harness.publish(cluster="blank")
         await asyncio.sleep(HOLD_S + 60)
@@ -207,7 +207,7 @@ async def test_list_outlasts_a_blank_registry(
         if end == "failure":
             await harness.fail(ConnectionRefusedError)
         elif end == "time":
-            await asyncio.sleep(lost_instances.LOST_S)
+            await asyncio.sleep(suspects.LOST_S)
         else:
             new = replace(HEARD, health="draining") if end == "drain" else record("o-2")
             await harness.publish(new, cluster="blank")
@@ -239,11 +239,11 @@ async def test_failure_during_an_outage_counts_once_the_provider_could_reconnect
             await harness.fail(ConnectionRefusedError)
         elif end == "unused":
             await harness.publish(suspect := harness.records[0], record("o-2"))
-            await asyncio.sleep(failed_connections.RECONNECT_S)
+            await asyncio.sleep(suspects.RECONNECT_S)
             await harness.publish(suspect)
         else:
             await harness.publish(*([HEARD] if end == "heard" else harness.records))
-            await asyncio.sleep(failed_connections.RECONNECT_S)
+            await asyncio.sleep(suspects.RECONNECT_S)
         assert bool(orders.instances) == (end == "heard")
 
 
@@ -261,5 +261,5 @@ async def test_second_outage_restarts_the_time_to_reconnect(harness: Harness) ->
         assert orders.instances
 
         node.stale_ms = 0  # The quorum returns on the same connection.
-        await asyncio.sleep(2 * failed_connections.RECONNECT_S)
+        await asyncio.sleep(2 * suspects.RECONNECT_S)
         assert not orders.instances

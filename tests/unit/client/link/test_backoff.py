@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from waypost._client.link import request_sender
-from waypost._client.link.backoff import BACKOFF, MOVE_AFTER_MS, Retry
+from waypost._client.link.retry import BACKOFF, MOVE_AFTER_MS, Retry
 from waypost._net.backoff import Backoff
 from waypost.errors import Overloaded, ReadOnly, Unavailable
 

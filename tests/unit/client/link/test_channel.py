@@ -12,9 +12,8 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, attaches, registers_all, scripted
 from tests.support.waiting import wait_until
-from waypost._client.link.channel import Channel
+from waypost._client.link.channel import RETIRE_S, Channel
 from waypost._client.link.connection import NodeConnection
-from waypost._client.link.hand_over import RETIRE_S
 from waypost._client.settings.options import ConnectOptions
 from waypost._net.backoff import Backoff
 from waypost._protocol.access.addresses import Address

@@ -15,7 +15,7 @@ from tests.support.tcp import tcp_server
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.sites.test_apis import hosts
 from tests.unit.server.registry.sites.test_splits import picks, split, watched
-from waypost._client.consumer import hold_timer
+from waypost._client.consumer import live_view
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Attach, Expire, Register
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
@@ -156,7 +156,7 @@ async def test_consumers_and_sites_keep_the_instances_that_they_knew(
     network: SiteNetwork,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(hold_timer, "HOLD_S", 0.001)
+    monkeypatch.setattr(live_view, "HOLD_S", 0.001)
     monkeypatch.setattr(site_updates, "HOLD_S", 0.0)
     await lease(server, 1)
     await lease(server, 2)
