@@ -2,11 +2,15 @@
 
 from collections.abc import Sequence
 from hashlib import blake2b
+from typing import Final
 
 import msgspec
 
 from waypost._server.api.dns.message import NXDOMAIN
 from waypost._server.runtime.chunking import Steps
+
+MANY: Final = 256
+"""The instance count above which an answer is too expensive to rebuild on every change."""
 
 
 class DnsRecord(msgspec.Struct, frozen=True, gc=False):

@@ -9,7 +9,7 @@ import itertools
 from collections.abc import Callable
 from typing import Final
 
-from waypost._server.api.dns.answers import ZoneAnswer
+from waypost._server.api.dns.answers import MANY, ZoneAnswer
 from waypost._server.api.dns.encoding import fit
 from waypost._server.api.dns.message import Question
 from waypost._server.api.dns.record_order import put_in_order, sample_first
@@ -23,8 +23,6 @@ _RESHUFFLE_EVERY: Final = 8
 """The number of times a cached reply is served before one of its record orders is replaced."""
 _RESHUFFLE_EVERY_IF_COSTLY: Final = 64
 """The number of times a reply that is slow to shuffle is served before an order is replaced."""
-MANY: Final = 256
-"""The instance count above which an answer is too expensive to rebuild on every change."""
 _SMALL_REPLY_BYTES: Final = 512
 """The estimated size of a cached reply with at most one record."""
 _RECORD_BYTES: Final = 80

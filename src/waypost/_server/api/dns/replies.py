@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._server.api.dns.answers import DnsRecord, LargeAnswer, ZoneAnswer, digest_of
-from waypost._server.api.dns.cached_reply import MANY, CachedReply
+from waypost._server.api.dns.answers import MANY, DnsRecord, LargeAnswer, ZoneAnswer, digest_of
+from waypost._server.api.dns.cached_reply import CachedReply
 from waypost._server.api.dns.encoding import ID_BYTES, TCP_BYTES_MAX, fit
 from waypost._server.api.dns.lookup_log import LookupLog
 from waypost._server.api.dns.message import (

@@ -31,8 +31,7 @@ from waypost._protocol.calls.service_hosts import Candidate
 from waypost._protocol.routing.offers import candidate_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.dns import message
-from waypost._server.api.dns.answers import DnsRecord, LargeAnswer, ZoneAnswer
-from waypost._server.api.dns.cached_reply import MANY
+from waypost._server.api.dns.answers import MANY, DnsRecord, LargeAnswer, ZoneAnswer
 from waypost._server.api.dns.message import (
     ANY,
     NOERROR,

@@ -13,14 +13,14 @@ async def find(call: Call) -> Response:
         call.registry.node,
         call.features.diagnostics.services,
         call.query.one("text"),
-        _namespace(call),
+        _searched_namespace(call),
         limit=call.query.number("limit", 50),
         offset=call.query.number("offset"),
     )
     return json_response(results)
 
 
-def _namespace(call: Call) -> str:
+def _searched_namespace(call: Call) -> str:
     """Return the namespace of the query: "" for all, or "/" for the names without one."""
     namespace = call.query.one("namespace")
     if namespace in ("", "*"):
