@@ -30,7 +30,7 @@ from waypost._server.transport.port import NativePort
 from waypost.errors import Unavailable
 
 if TYPE_CHECKING:
-    from waypost._server.api.http_server.authenticator import AnyApi
+    from waypost._server.api.http_server.dispatcher import AnyApi
     from waypost._server.api.http_server.server import HttpServer
 
 _L = TypeVar("_L", bound="Listener")
@@ -195,9 +195,8 @@ class HttpListener(Listener):
     """The listener for the REST API and the other APIs that share the HTTP port."""
 
     def __init__(self, context: ListenerContext, port: int) -> None:
-        from waypost._server.api.http_server.dispatcher import ApiDispatcher
+        from waypost._server.api.http_server.dispatcher import ApiDispatcher, Proxies
         from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
-        from waypost._server.api.http_server.proxies import Proxies
         from waypost._server.api.http_server.server import HttpServer
         from waypost._server.api.rest.app import RestApi
 
@@ -344,7 +343,7 @@ def _disabled_message(name: str, config: ServerConfig) -> str:
 
 def _mounted_apis(context: ListenerContext) -> "dict[str, AnyApi]":
     """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
-    from waypost._server.api.http_server.disabled import DisabledApi
+    from waypost._server.api.http_server.app import DisabledApi
 
     config = context.config
     reads = context.registry.unfiltered

@@ -18,8 +18,8 @@ from waypost._net.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import query_token, sent_token
+from waypost._server.api.http_server.validation import sender_of
 from waypost._server.transport.allowed_addresses import ANYWHERE, Network
 from waypost.errors import Denied
 

@@ -37,8 +37,8 @@ from waypost._protocol.health_checks import ORIGIN_HEADER
 from waypost._protocol.routing.readiness import READY_PREFIX
 from waypost._server.api.http_server.request import ClientGone
 from waypost._server.api.http_server.request import Request as HttpRequest
-from waypost._server.api.http_server.requests import check_head, check_origin, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
+from waypost._server.api.http_server.validation import check_head, check_origin, read_body
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority

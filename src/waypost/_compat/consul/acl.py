@@ -12,9 +12,9 @@ from waypost._compat.consul.bodies import decode
 from waypost._compat.consul.call import JSON, Call, encode_json
 from waypost._compat.consul.unsupported import why_absent
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import read_body
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.api.http_server.validation import read_body
 from waypost._server.features.access.workload_logins import current_workload
 from waypost._server.features.container import Features
 from waypost.errors import WaypostError, repr_without

@@ -25,8 +25,8 @@ from waypost._protocol.native.commands import CheckCommand, Command, Sweep
 from waypost._protocol.native.wire import Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import read_body, sender_of
 from waypost._server.api.http_server.responses import BufferedResponse, Header, Headers
+from waypost._server.api.http_server.validation import read_body, sender_of
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.container import Features

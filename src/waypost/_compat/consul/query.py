@@ -11,7 +11,7 @@ from urllib.parse import quote_plus
 
 from waypost._compat.consul.errors import ConsulError
 from waypost._protocol.durations import parse_go_duration
-from waypost._server.api.http_server.requests import query_pairs
+from waypost._server.api.http_server.validation import query_pairs
 
 Consistency = Literal["default", "stale", "consistent"]
 

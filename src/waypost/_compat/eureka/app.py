@@ -39,9 +39,9 @@ from waypost._protocol.native.commands import Deregister, OperatorValues, SetHea
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import query_pairs, sender_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.http_server.validation import query_pairs, sender_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import note_listing, require
 from waypost._server.registry.namespaces import full_name

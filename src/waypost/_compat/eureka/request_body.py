@@ -11,7 +11,7 @@ from waypost._compat.eureka.xml import parse
 from waypost._decoding import UNDECODABLE
 from waypost._server.api.http_server.errors import BodyTooLarge
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import read_body
+from waypost._server.api.http_server.validation import read_body
 from waypost.errors import Invalid
 
 EUREKA_BODY_BYTES_MAX: Final = 128 << 10

@@ -13,7 +13,7 @@ from waypost._compat.nacos import configs
 from waypost._compat.nacos.parameters import NacosParameters
 from waypost._compat.nacos.payloads import ConfigId, KnownConfig
 from waypost._protocol.native.wire import WATCHES_PER_CONNECTION_MAX
-from waypost._server.api.http_server.disconnects import run_until_disconnect
+from waypost._server.api.http_server.request import run_until_disconnect
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_usage
 from waypost._server.runtime.chunking import cooperatively

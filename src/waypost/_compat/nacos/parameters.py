@@ -11,7 +11,7 @@ from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
 from waypost._decoding import UNDECODABLE
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
+from waypost._server.api.http_server.validation import query_pairs, read_body, sender_of
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, repr_without

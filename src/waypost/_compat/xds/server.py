@@ -43,8 +43,8 @@ from waypost._compat.xds.versions import Versions
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import AuthMode
-from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.api.http_server.validation import sender_of
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.container import Features
 from waypost._server.pki.server_certificate import ServerCertificate

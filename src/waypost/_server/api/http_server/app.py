@@ -2,21 +2,24 @@
 
 Each API serves all paths under its prefix and formats errors according to its own protocol. The
 base class implements the request checks and routing that all APIs share.
+
+The response of an API that is not enabled on this node.
 """
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Generic, Protocol, Self, TypeVar
 
 import msgspec
 
-from waypost._server.api.http_server.errors import WrongMethod, error_response
+from waypost._server.api.http_server.errors import NotSupported, WrongMethod, error_response
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import check_head, check_origin
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.api.http_server.router import AnyRoute, PathRoutes, Router
 from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.api.http_server.validation import check_head, check_origin
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost.errors import WaypostError
@@ -26,6 +29,8 @@ BUFFERED_BYTES_MAX: Final = 1 << 20
 
 Encrypting this much data takes about one time slice of the scheduler.
 """
+
+log = logging.getLogger("waypost.api.http")
 
 
 class StreamedResponse(Protocol):
@@ -213,3 +218,25 @@ class HttpApi(ABC, Generic[_Route]):
     @abstractmethod
     def unknown_route(self, path: str) -> WaypostError:
         """Return the error to raise for an unknown path."""
+
+
+class DisabledApi(HttpApi[AnyRoute]):
+    """Responds to every request with 501."""
+
+    def __init__(self, reads: ReadView, message: str) -> None:
+        super().__init__(Router[AnyRoute](()), reads)
+        self._message = message
+        self._has_logged = False
+
+    def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
+        return self
+
+    async def public_response(self, request: Request, error: WaypostError) -> BufferedResponse:  # noqa: ARG002
+        """Give the same response without a token, because no token would help."""
+        return self.error_response(self.unknown_route(request.path))
+
+    def unknown_route(self, path: str) -> NotSupported:  # noqa: ARG002
+        if not self._has_logged:  # Many client libraries show only the status code.
+            self._has_logged = True
+            log.warning("A client has received 501. %s", self._message)
+        return NotSupported(self._message)

@@ -30,12 +30,15 @@ from time import monotonic, perf_counter
 from typing import Final, cast
 
 from waypost._server.api.http_server.eager_task import EagerTask
-from waypost._server.api.http_server.input_memory import InputMemory
-from waypost._server.api.http_server.input_queue import CHUNK_BYTES, InputQueue
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
 from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.request import ClientGone, HttpClient, Request
-from waypost._server.api.http_server.request_reader import RequestReader
+from waypost._server.api.http_server.request_reader import (
+    CHUNK_BYTES,
+    InputMemory,
+    InputQueue,
+    RequestReader,
+)
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import host_of

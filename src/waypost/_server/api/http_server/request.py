@@ -1,7 +1,10 @@
-"""One HTTP request, with the methods that read its body and send its response."""
+"""One HTTP request, with the methods that read its body and send its response.
+
+Stop the work for a response when its client disconnects.
+"""
 
 import asyncio
-from collections.abc import Generator, Hashable, Iterable
+from collections.abc import Coroutine, Generator, Hashable, Iterable
 from contextlib import contextmanager
 from time import time
 from typing import Any, Final, Protocol
@@ -402,3 +405,26 @@ class Request(msgspec.Struct, eq=False):
 def _wake(waiter: "asyncio.Future[None] | None") -> None:
     if waiter is not None and not waiter.done():
         waiter.set_result(None)
+
+
+async def run_until_disconnect(
+    work: Coroutine[Any, Any, None], request: Request, *ends: Coroutine[Any, Any, object]
+) -> None:
+    """Run ``work`` until it finishes, the client disconnects, or one of ``ends`` returns.
+
+    Exceptions from ``work`` propagate to the caller.
+    """
+    tasks: list[asyncio.Future[Any]] = [
+        asyncio.create_task(coroutine) for coroutine in (work, *ends)
+    ]
+    tasks.append(request.disconnected())
+
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        work_result, *_ = await asyncio.gather(*tasks, return_exceptions=True)
+
+    if isinstance(work_result, Exception):
+        raise work_result

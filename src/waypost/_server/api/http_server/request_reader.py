@@ -1,15 +1,24 @@
 """Turn the input of one HTTP connection into requests, and refuse invalid or oversized input.
 
 The *head* of a request is its request line and its headers.
+
+Hold the input of one HTTP connection that has been received but cannot be parsed yet.
+
+Count the memory of one HTTP connection's unanswered input toward its client's limit.
+
+Parse the bytes of one connection into request heads and bodies.
+
+Trailers are discarded, as RFC 9110, section 6.5.1, allows.
 """
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 from typing import Final, Protocol
+from urllib.parse import unquote_to_bytes
 
-from waypost._net.http.request_parser import MalformedRequest, ProxyRequest
-from waypost._server.api.http_server.input_memory import UNCOUNTED_BYTES, InputMemory
-from waypost._server.api.http_server.input_queue import InputQueue
+from waypost._net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
+from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,
@@ -18,8 +27,27 @@ from waypost._server.api.http_server.request import (
     RequestHead,
     Stream,
 )
-from waypost._server.api.http_server.request_parser import RequestParser
+from waypost._server.api.http_server.tokens import sent_token, unparsed_token
+from waypost._server.registry.auth.limits import UNFINISHED
+from waypost._server.runtime.scheduler import Priority
+from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
+
+CHUNK_BYTES: Final = 4_096
+"""The maximum number of bytes to parse in one step.
+
+One read can return 256 KB, which may be thousands of pipelined requests or body chunks.
+"""
+
+UNCOUNTED_BYTES: Final = 4_096
+"""The part of a request's size that does not count toward the client's memory limit.
+
+Ordinary requests and blocking queries are smaller.
+"""
+_QUEUED_BYTES: Final = 2_048
+"""The approximate memory that a small request uses while it waits for an earlier one."""
+
+_PERCENT: Final = ord("%")
 
 _UNFINISHED_HEAD_BYTES_MAX: Final = 3 * (URL_BYTES_MAX + HEAD_BYTES_MAX) // 2
 """The size at which an unfinished head is cut off. It includes separators and slack."""
@@ -29,6 +57,267 @@ LINGER_BYTES: Final = 2 << 20
 The value is twice the default body limit, so that a client whose body is slightly too large still
 receives the error response.
 """
+
+
+class InputQueue:
+    """The unparsed input of a connection, and the switch that stops the socket from adding to it.
+
+    Input waits here if it is too large to parse in one step, if the scheduler has no time for it,
+    or if earlier input is still waiting.
+    """
+
+    __slots__ = ("_requests", "_transport", "chunks", "is_discarding", "is_reading_paused")
+
+    def __init__(self, requests: deque[Request]) -> None:
+        """``requests`` are the connection's parsed requests, which precede the queued input."""
+        self._requests = requests
+        self._transport: asyncio.Transport | None = None
+        self.chunks: deque[bytes] = deque()
+        """The unparsed input, in pieces of at most ``CHUNK_BYTES``."""
+        self.is_reading_paused = False
+        self.is_discarding = False
+        """True once the connection is closing. Input is then dropped instead of parsed."""
+
+    def attach(self, transport: asyncio.Transport) -> None:
+        """Start controlling the transport of a new connection."""
+        self._transport = transport
+
+    def add(self, data: bytes) -> None:
+        """Queue input. If earlier input is still waiting, stop reading more."""
+        if self.chunks:
+            self.pause_reading()
+        for at in range(0, len(data), CHUNK_BYTES):
+            self.chunks.append(data[at : at + CHUNK_BYTES])
+
+    def pause_reading(self) -> None:
+        """Stop reading from the socket."""
+        if self._transport is not None:
+            self.is_reading_paused = True
+            self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Read from the socket again. Call this only while ``is_reading_paused`` is true."""
+        if self._transport is not None and not self._transport.is_closing():
+            self.is_reading_paused = False
+            self._transport.resume_reading()
+
+    def next_token(self) -> str:
+        """Return the token of the next request, parsed or not, or "" if none is found."""
+        if self._requests:
+            return sent_token(self._requests[0].headers)
+        if self.chunks:
+            return unparsed_token(self.chunks[0])
+        return ""
+
+    def next_priority(self) -> Priority:
+        """Return the priority of the next request. Writes and probes must not wait for reads."""
+        if self._requests:
+            first = self._requests[0]
+            is_read = first.method == "GET" and first.path not in ("/healthz", "/readyz")
+        else:
+            start = self.chunks[0] if self.chunks else b""
+            is_probe = start.startswith((b"GET /healthz", b"GET /readyz"))
+            is_read = start.startswith(b"GET") and not is_probe
+        return Priority.INPUT if is_read else Priority.URGENT
+
+
+class InputMemory:
+    """The memory that a client occupies with requests that have no response yet.
+
+    The connection calls ``recount`` after each step that may leave input waiting. It calls
+    ``release`` when a request starts or ends, because the requests of one connection may come from
+    different identities, each with its own limit.
+    """
+
+    __slots__ = (
+        "_client", "_input", "_on_overload", "_output", "_requests", "held_bytes",
+        "unfinished_head_bytes",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        client: HttpClient,
+        requests: deque[Request],
+        input_queue: InputQueue,
+        output: Output,
+        on_overload: Callable[[str], object],
+    ) -> None:
+        """``on_overload`` receives an error message if the input exceeds the client's limit."""
+        self._client = client
+        self._requests = requests
+        self._input = input_queue
+        self._output = output
+        self._on_overload = on_overload
+        self.unfinished_head_bytes = 0
+        """The size of a request head that has only partly arrived. ``RequestReader`` sets it."""
+        self.held_bytes = 0
+        """The size that currently counts toward the client's limit."""
+
+    def recount(self) -> None:
+        """Measure the waiting input, and count it toward the client's limit."""
+        is_operator = self._client.operator is not None  # An operator has no limits.
+        if self._input.is_discarding or is_operator:
+            return
+
+        size = self.unfinished_head_bytes
+        requests = self._requests
+        if requests:
+            first = requests[0]
+            size += max(first.held_bytes - UNCOUNTED_BYTES, 0)
+
+            # The input behind the first request only counts if that request is blocking it. If it
+            # merely waits for the scheduler, the client is not at fault.
+            is_blocked = first.task is not None or self._output.is_full
+            has_backlog = len(requests) > 1
+            if is_blocked and has_backlog:
+                size += _QUEUED_BYTES * len(requests) + requests[1].held_bytes
+            if is_blocked and (has_backlog or first.is_full):
+                size += CHUNK_BYTES * len(self._input.chunks)
+
+        if size == self.held_bytes:
+            return
+        try:
+            self._client.info.set_bytes(UNFINISHED, size)
+        except Overloaded as error:
+            self._on_overload(error.message)
+        else:
+            self.held_bytes = size
+
+    def release(self) -> None:
+        """Count nothing toward the client's limit until the next ``recount``."""
+        self._client.info.set_bytes(UNFINISHED, 0)
+        self.held_bytes = 0
+
+    def close(self) -> None:
+        """Break the reference cycle with the connection, which must be discarding its input."""
+        del self._on_overload
+
+
+class Receiver(Protocol):
+    """The methods of ``RequestReader`` that receive the parts of each request."""
+
+    def head_received(self, head: RequestHead) -> None: ...
+
+    def body_received(self, body: bytes) -> None: ...
+
+    def message_ended(self) -> None: ...
+
+
+class RequestParser(BaseRequestParser):
+    """The parser of one connection. ``httptools`` calls the methods that start with ``on_``.
+
+    The base class has the ``feed`` method, and these attributes that are also used here:
+
+    - ``_parser`` is the ``httptools`` parser, and ``_url`` is the URL of the current request.
+    - ``is_in_request`` and ``_parsed_count`` track where requests begin and end.
+    - ``unknown_method`` is the request's real method, if ``httptools`` does not know that method
+      and was given a substitute.
+
+    A request that offers a protocol upgrade is parsed twice, because ``httptools`` would skip its
+    body. The first pass delivers no head. The base class then rebuilds the request without the
+    ``Upgrade`` header, and the second pass treats it as an ordinary request.
+    """
+
+    def __init__(self, receiver: Receiver) -> None:
+        super().__init__()
+        self._receiver = receiver
+        self._headers: dict[str, str] = {}
+        self.header_count = 0
+        self._header_bytes = 0
+        self._is_in_body = False
+        self.unfinished_bytes = 0
+        """The approximate size of the unfinished head, chunk header or trailers.
+
+        The receiver adds to it, and the parser resets it.
+        """
+
+    def forget_head(self) -> None:
+        """Free the part of a head that has been parsed."""
+        self._url = b""
+        self._headers = {}
+        self.header_count = 0
+        self._header_bytes = 0
+
+    def close(self) -> None:
+        """Break the reference cycles with llhttp and the receiver."""
+        del self._parser, self._receiver
+
+    def on_message_begin(self) -> None:
+        self.is_in_request = True
+        self.unfinished_bytes = 0
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if self._is_in_body:  # The parser also reports trailers through this callback.
+            return
+
+        self.header_count += 1
+        self._header_bytes += len(name) + len(value)
+
+        key = name.decode().lower()
+        text = value.rstrip(b" \t").decode("latin-1")
+        # Join the values of a repeated header (RFC 9110, section 5.3), unless they are identical.
+        stored = self._headers.setdefault(key, text)
+        if stored != text:
+            separator = "; " if key == "cookie" else ", "
+            self._headers[key] = f"{stored}{separator}{text}"
+
+    def on_headers_complete(self) -> None:
+        self.unfinished_bytes = 0
+        if self._parser.should_upgrade():
+            return  # The head is delivered in the second pass, without the offer.
+        self._is_in_body = True
+        self._receiver.head_received(self._take_head())
+
+    def on_body(self, body: bytes) -> None:
+        self.unfinished_bytes = 0
+        self._receiver.body_received(body)
+
+    def on_message_complete(self) -> None:
+        self.is_in_request = False
+        self._is_in_body = False
+        self._parsed_count += 1
+        self._receiver.message_ended()
+
+    def _take_lines_without_upgrade(self) -> list[bytes]:
+        """Return the header lines for the second pass over a request that offers an upgrade."""
+        headers = self._headers
+        upgrade_header = headers.pop("upgrade", None)
+        if upgrade_header is None:
+            # The offer came in the trailers, so the head has been delivered and cannot be parsed
+            # again. Refuse the request like CONNECT, the other attempt to switch protocols.
+            raise ProxyRequest("This server is not a proxy.")
+        self.forget_head()
+        return [f"{name}: {value}".encode("latin-1") for name, value in headers.items()]
+
+    def _take_head(self) -> RequestHead:
+        """Return the head that has been parsed, and prepare for the next one."""
+        url = self._url
+        headers = self._headers
+        parser = self._parser
+
+        if not url.startswith(b"/") and url != b"*":
+            host_at = url.find(b"//") + 2
+            url = url[url.find(b"/", host_at) :]  # Strip "http://host".
+        raw_path, _, query = url.partition(b"?")
+        method = self.unknown_method or parser.get_method()
+        self.unknown_method = b""
+        decoded = unquote_to_bytes(raw_path) if _PERCENT in raw_path else raw_path
+
+        has_body = headers.get("content-length", "0") != "0" or "transfer-encoding" in headers
+        head = RequestHead(
+            method.decode(),
+            decoded.decode("utf-8", "replace"),
+            raw_path,
+            query,
+            headers,
+            self.header_count,
+            self._header_bytes,
+            has_body,
+            parser.get_http_version(),
+            parser.should_keep_alive(),
+        )
+        self.forget_head()
+        return head
 
 
 class Connection(Stream, Protocol):

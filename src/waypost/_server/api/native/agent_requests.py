@@ -1,17 +1,36 @@
 """Handle the native requests of agents.
 
 An agent is a process on each machine that serves the local clients and runs their health checks.
+
+The other APIs, as agents reach them through the native port.
 """
 
+import asyncio
 from functools import partial
+from typing import Protocol
 
 from waypost._protocol.check_validation import validate_node_name
 from waypost._protocol.native import agent_wire, wire
-from waypost._server.api.native.agent_apis import AgentApis
+from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._server.api.native.requester import Requester, Work, within_limits
 from waypost._server.features.agents.machine_checks import RUN_AGENT
-from waypost._server.registry.namespaces import scope_of_agent
+from waypost._server.features.agents.sessions import ForwardingAgent
+from waypost._server.registry.namespaces import DnsScope, scope_of_agent
 from waypost.errors import Overloaded
+
+
+class AgentApis(Protocol):
+    """The entry points of other APIs. They raise ``Unavailable`` unless that API is running."""
+
+    def accept_tunnel(self, api: str, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
+        """Return the protocol for an agent's connection to the extension ``api``."""
+        ...
+
+    async def answer_dns(
+        self, request: AgentQuery, sender: str, scope: DnsScope | None
+    ) -> AgentReply:
+        """Return the reply to the DNS query of the agent at the IP address ``sender``."""
+        ...
 
 
 def report(requester: Requester, frame_id: int, body: bytes) -> None:

@@ -17,7 +17,7 @@ from waypost._protocol.health_checks import NodeEntry
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._protocol.native.standing import STANDING_INTERVAL_S
-from waypost._server.api.native.agent_apis import AgentApis
+from waypost._server.api.native.agent_requests import AgentApis
 from waypost._server.api.native.framed_connection import SILENT_MS, FramedConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.features.agents.sessions import ForwardingAgent

@@ -5,26 +5,23 @@ This module handles the handshake and writes itself. A request that may have to 
 
 The hot path for writes is ``take``, ``_write`` and ``Node.offer``, with the result delivered to
 ``completed``. It allocates no future, task or dict.
+
+Check the HELLO frame that opens a native connection, and build the node's WELCOME response.
 """
 
 from functools import partial
 from typing import Final
 
 from waypost._decoding import UNDECODABLE
+from waypost._net.ip import is_loopback
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import Command, Detach, Origin, Outcome, encode_part
 from waypost._protocol.native.standing import StandingRequest, decode_standing_request
-from waypost._server.api.native import (
-    admin_requests,
-    agent_requests,
-    handshake,
-    lookups,
-    service_requests,
-)
-from waypost._server.api.native.agent_apis import AgentApis
-from waypost._server.api.native.backup import Backup
+from waypost._server.api.native import admin_requests, agent_requests, lookups, service_requests
+from waypost._server.api.native.admin_requests import Backup
+from waypost._server.api.native.agent_requests import AgentApis
 from waypost._server.api.native.commands import prepare_commands
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.requester import Requester, within_limits
@@ -32,9 +29,19 @@ from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watches import NativeWatches
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
+from waypost._server.registry.auth.principals import Principal, identity_namespace, not_admitted
+from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
-from waypost.errors import Invalid, ProtocolViolation, TokenExpired, Unavailable, WaypostError
+from waypost.errors import (
+    Denied,
+    Invalid,
+    ProtocolViolation,
+    TokenExpired,
+    Unauthenticated,
+    Unavailable,
+    WaypostError,
+)
 from waypost.model._limits import CLIENT_CHARS_MAX
 
 _ADMIN_ACTIONS: Final = {
@@ -68,6 +75,66 @@ The name is in the request body, so these requests are checked after the body ha
 """
 _FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, wire.STANDING, peer_frames.INVITED)
 """The request kinds that are allowed before the handshake is done."""
+
+
+def validate_hello(node: Node, hello: wire.Hello) -> None:
+    """Raise an error if the protocol version is invalid, or the node cannot serve clients yet."""
+    if hello.version < 1:
+        raise ProtocolViolation(
+            f"Protocol version {hello.version} is invalid. This node supports versions 1 to "
+            f"{wire.PROTOCOL_VERSION}."
+        )
+    if node.is_blank:
+        raise Unavailable(
+            f"Node {node.name} has not yet received the catalog from the other nodes. "
+            "Try another node, or retry later."
+        )
+    if node.startup.waits_until_secured:
+        raise Unavailable(
+            f"Node {node.name} does not accept clients until the registry is secured. "
+            "Retry shortly."
+        )
+
+
+def identify(requester: Requester, token: str) -> Principal | None:
+    """Return the principal of a token, or None for a client that may stay anonymous."""
+    try:
+        return requester.connection.client_info.authenticate_and_count(token)
+    except TokenExpired:
+        raise
+    except (Denied, Unauthenticated) as error:
+        # Raise Unauthenticated instead of Denied, so that the client keeps its cache and waits for
+        # a new token.
+        raise not_admitted(requester.node, error.message) from None
+
+
+def welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
+    """Describe the node, the cluster and the connection's settings to a client."""
+    node = requester.node
+    principal = requester.principal
+    token_left_ms = 0 if principal is None else left_ms(node, principal.until_ms)
+    cut_off_ms = node.age_ms if node.is_cut_off else 0
+    public_host = node.settings.public_host if is_loopback(requester.address) else ""
+    traffic_interval_ms = requester.features.traffic.interval_ms if hello.traffic else 0
+
+    return wire.Welcome(
+        version=min(hello.version, wire.PROTOCOL_VERSION),
+        node=node.name,
+        cluster=node.cluster,
+        revision=node.revision,
+        ping_ms=wire.PING_MS,
+        deadline_ms=wire.DEADLINE_MS,
+        members=requester.connection.addresses,
+        leader=node.leader,
+        token_left_ms=token_left_ms,
+        sites=requester.reads.site_names,
+        stale_ms=cut_off_ms,
+        public_host=public_host,
+        traffic_ms=traffic_interval_ms,
+        namespace=identity_namespace(principal),
+        has_namespaces=node.catalog.identities.has_namespaces,
+        site=node.settings.site,
+    )
 
 
 class RequestHandler:
@@ -341,13 +408,13 @@ class RequestHandler:
         """Authenticate the client, and complete the handshake with a WELCOME frame."""
         requester = self._requester
         connection = self._connection
-        handshake.validate_hello(self._node, hello)
+        validate_hello(self._node, hello)
         if self.is_handshake_done and (hello.token or requester.principal is not None):
             raise ProtocolViolation(
                 "The token cannot be changed after the first HELLO. Open a new connection."
             )
 
-        requester.principal = handshake.identify(requester, hello.token)
+        requester.principal = identify(requester, hello.token)
         self.session.principal = requester.principal
         requester.update_views()
         self.is_handshake_done = True
@@ -361,7 +428,7 @@ class RequestHandler:
         self.client = hello.client
         connection.client_info.client_id = hello.client
         connection.addresses = self._node.client_addresses
-        connection.send(wire.WELCOME, frame_id, wire.encode(handshake.welcome(requester, hello)))
+        connection.send(wire.WELCOME, frame_id, wire.encode(welcome(requester, hello)))
 
         # Send a request to move to another node (GOING) that had to wait for the handshake.
         going = connection.unsent_going

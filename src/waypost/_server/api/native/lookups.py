@@ -1,16 +1,35 @@
-"""Handle the native requests that read the registry once, without opening a watch."""
+"""Handle the native requests that read the registry once, without opening a watch.
+
+Build the responses to the INSPECT and CHECKS requests of the native protocol.
+"""
 
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.native import wire
+from waypost._protocol.access.identities import Grants, Whoami
+from waypost._protocol.health_checks import SEVERITIES, CheckState
+from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.routing.readiness import decode_ready
-from waypost._server.api.native.inspection import checked_of, inspect
 from waypost._server.api.native.requester import Requester, within_limits
+from waypost._server.features.container import Features
+from waypost._server.features.diagnostics.bundle import node_bundle
+from waypost._server.features.diagnostics.search import search
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
+from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.token_expiry import left_ms
+from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
+from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost.errors import Rejected
 from waypost.model import validate_query, validate_service
+
+_INSPECTED_BYTES_MAX: Final = 1 << 20
+"""The maximum size of the keys and values in an INSPECT response.
+
+The limit bounds the memory for one request, and fits the mapping of 10,000 Dubbo interfaces.
+"""
 
 _TAG_BYTES: Final = 64
 """The approximate memory that a decoded tag uses in addition to its text."""
@@ -20,6 +39,123 @@ _LISTED_AT_ONCE: Final = 2_000
 If the catalog has more instances, the list is built in a task that periodically yields to the event
 loop, so that other requests are not delayed.
 """
+
+
+async def inspect(request: wire.Inspect, features: Features, reads: ReadView) -> bytes:
+    """Return the JSON document that an INSPECT request selects."""
+    if request.service:
+        request = replace(request, service=validate_service(request.service))
+    return msgspec.json.encode(await _document_of(request, features, reads))
+
+
+async def _document_of(request: wire.Inspect, features: Features, reads: ReadView) -> object:
+    diagnostics = features.diagnostics
+    match request.what:
+        case "history":
+            return await diagnostics.history(request)
+        case "services":
+            return await reads.at_site(request.site).list_from()
+        case "keys":
+            return await _texts_under(request.prefix, features, reads)
+        case "overrides":
+            return await features.overrides.listed(request.service)
+        case "splits":
+            await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
+            return await features.routing.listed(request.service)
+        case "rollouts":
+            return await features.rollouts.listed()
+        case "traffic" if not request.service:
+            return await diagnostics.traffic()
+        case "traffic":
+            return await diagnostics.service_traffic(validate_service(request.service))
+        case "calls":
+            return await diagnostics.recent_calls(validate_service(request.service))
+        case "routes":
+            return await diagnostics.routes()
+        case "whoami":
+            return _whoami(features.registry.node)
+        case "bundle":
+            return await node_bundle(features.registry, features.config)
+        case "programs":
+            return await diagnostics.programs(request.service)
+        case "applications":
+            return await diagnostics.applications()
+        case "search":
+            node = features.registry.node
+            limit = max(request.limit, 0)
+            return await search(
+                node, diagnostics.services, request.text, request.namespace, limit=limit
+            )
+        case "states":
+            return await diagnostics.states()
+        case "service":
+            await reads.make_fresh(wire.Resolve("", min_revision=request.min_revision))
+            return await diagnostics.details(validate_service(request.service))
+
+
+def _whoami(node: Node) -> Whoami:
+    """Describe the identity and the token of the current client."""
+    principal = PRINCIPAL.get()
+    if principal is None:
+        return Whoami("", Grants(), node.catalog.mode)
+
+    identity = principal.identity
+    mode = node.catalog.mode
+    holder = ""
+    for credential in identity.credentials:
+        if credential.sha256 == principal.sha256:
+            holder = credential.holder
+            break
+
+    return Whoami(
+        identity=identity.name,
+        grants=identity.grants,
+        mode=mode,
+        token_left_ms=left_ms(node, principal.until_ms),
+        holder=holder,
+    )
+
+
+async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict[str, str]:
+    """Return the readable keys under a prefix, with their values decoded as text."""
+    texts = dict[str, str]()
+    size = 0
+    async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix)):
+        for pair in chunk:
+            size += len(pair.key) + len(pair.value)
+            if size > _INSPECTED_BYTES_MAX:
+                raise Rejected(
+                    f"The keys under this prefix exceed {_INSPECTED_BYTES_MAX} bytes. Read "
+                    "them through the Consul API, which the nodes serve with --with consul."
+                )
+            texts[pair.key] = pair.value.decode(errors="replace")
+
+    features.keys.note_read(prefix, PRINCIPAL.get())
+    return texts
+
+
+async def checked_of(reads: ReadView, service: str) -> provider_wire.Checked:
+    """Return the health checks of a service's instances and their nodes, worst status first."""
+    catalog = reads.catalog
+    revision = reads.revision
+    checks = catalog.checks
+    states = list[CheckState]()
+
+    node_by_id = {
+        record.instance.id: record.instance.node
+        async for record in cooperatively(catalog.records(service))
+    }
+
+    instance_ids = await sorted_cooperatively(node_by_id)
+    async for instance_id in cooperatively(instance_ids):
+        states += checks.own((service, instance_id))
+
+    nodes = await sorted_cooperatively(set(node_by_id.values()) - {""})
+    async for node in cooperatively(nodes):
+        states += checks.of_node(node)
+
+    states.sort(key=lambda state: -SEVERITIES[state.status])
+    return provider_wire.Checked(revision, states[: wire.CHECKS_PER_RESPONSE_MAX], len(states))
 
 
 def resolve(requester: Requester, frame_id: int, request: wire.Resolve) -> None:

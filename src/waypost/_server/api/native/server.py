@@ -15,7 +15,7 @@ import random
 from collections import deque
 from typing import Final
 
-from waypost._server.api.native.agent_apis import AgentApis
+from waypost._server.api.native.agent_requests import AgentApis
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.features.container import Features
 from waypost._server.registry.node import Node

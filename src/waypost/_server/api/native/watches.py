@@ -3,18 +3,35 @@
 A watch covers one service, or all of them (``ALL``, the empty name). The client *confirms* the
 revisions that it has applied, so that a drain can wait until no client uses the drained instance.
 A principal is *limited* if its grants restrict what it may read.
+
+Send watch updates over a native connection, as frames that carry the watch id.
+
+A watch covers one service, or all of them (``ALL``, the empty name). It starts with a *snapshot* of
+the instances unless it can resume, and continues with changes. A *bookmark* reports a new revision
+without changes. The client *confirms* the revisions that it has applied, which drains wait for.
+
+Send routing rules to a native client, ahead of the events of its watch.
+
+A routing rule says how calls are divided among the instances of a service.
 """
 
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+import msgspec
 
 from waypost._protocol.access.identities import Grants
+from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
 from waypost._protocol.native import wire
 from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
+from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
-from waypost._server.api.native.watch import NativeWatch
 from waypost._server.catalog.denials import denied_lookup
 from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.rows import Records, Row
 from waypost._server.catalog.service_access import may_see_namespace
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
@@ -26,11 +43,320 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.node import Node
-from waypost._server.registry.reads.watcher import ALL, WatchOptions
+from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Watcher, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
-from waypost.model import validate_service
+from waypost.model import ServiceName, validate_service
+
+RULES_PER_FRAME: Final = 256
+"""The number of services per ``RULES`` frame. Even the largest rules then fit the frame limit."""
+
+SNAPSHOT_PART_BYTES: Final = 1 << 20
+"""The size at which a snapshot frame ends, even if it has room for more records.
+
+A full frame of very large instances would exceed the frame limit of clients. One service could then
+break every watch of all services, such as a site link or a sync.
+"""
+
+
+class ServiceRuleSender:
+    """Sends the rule (in RULE frames) and the call settings (in CALLS frames) of one service."""
+
+    __slots__ = ("_call_settings", "_connection", "_id", "_reads", "_rule", "_service", "has_sent")
+
+    def __init__(
+        self,
+        connection: FramedConnection,
+        watch_id: int,
+        reads: ReadView,
+        service: str,
+        *,
+        is_resumed: bool,
+    ) -> None:
+        self._connection = connection
+        self._id = watch_id
+        self._reads = reads
+        self._service = service
+        self.has_sent = False
+        """True once a RULE frame has been sent."""
+        self._rule: RoutingRule | None = None
+        """The rule in the latest RULE frame, or None if the service had no rule."""
+        self._call_settings = msgspec.UNSET if is_resumed else NO_CALL_SETTINGS
+        """The call settings that the client has. A resumed watch does not know them at first."""
+
+    def send_if_changed(self, revision: int) -> None:
+        """Send any new rule and call settings ahead of the event for ``revision``.
+
+        A client that is ahead of this node keeps its own rule and settings, which may be newer.
+        """
+        catalog = self._reads.catalog
+        is_shown = catalog.shows(self._service)
+        is_client_ahead = revision > self._reads.revision
+        if is_client_ahead:
+            return
+
+        rule = catalog.routing(self._service) if is_shown else None
+        if not self.has_sent or rule != self._rule:
+            self.has_sent = True
+            self._rule = rule
+            self._connection.send(wire.RULE, self._id, wire.encode(_for_consumers(rule)))
+
+        calls = catalog.call_settings(self._service) if is_shown else NO_CALL_SETTINGS
+        if calls != self._call_settings:
+            self._call_settings = calls
+            self._connection.send(wire.CALLS, self._id, wire.encode(calls))
+
+
+class AllRulesSender:
+    """Sends the rules for a watch of all services, many in each RULES frame."""
+
+    __slots__ = ("_connection", "_id", "_reads", "_unsent")
+
+    def __init__(self, connection: FramedConnection, watch_id: int, reads: ReadView) -> None:
+        self._connection = connection
+        self._id = watch_id
+        self._reads = reads
+        self._unsent: Iterator[ServiceName] | None = None
+        """The services of the current snapshot whose rules have yet to be sent, if any."""
+
+    def begin_snapshot(self, services: Iterator[ServiceName]) -> None:
+        """Set the services whose rules ``send_snapshot_part`` sends."""
+        self._unsent = services
+
+    def send_snapshot_part(self) -> bool:
+        """Send the next frame of a snapshot's rules, if any. Return True if more may remain."""
+        if self._unsent is None:
+            return False
+        has_more = self._send_frame(self._unsent)
+        if not has_more:
+            self._unsent = None
+        return has_more
+
+    def send_for_changes(self, batch: ChangeBatch) -> None:
+        """Send the rules of the services that a batch of changes affects."""
+        # A service that is new to the client may have a rule that has not changed recently.
+        # Therefore send the rule of every changed service, not only the changed rules.
+        changed = {change.record.instance.service for change in batch.changes}
+        names = iter(changed.union(batch.rerouted))
+        has_more = True
+        while has_more:
+            has_more = self._send_frame(names, batch.rerouted)
+
+    def _send_frame(
+        self, names: Iterator[ServiceName], rerouted: Collection[ServiceName] = ()
+    ) -> bool:
+        """Send one frame with the rules of the next services. Return True if more may remain.
+
+        A service without a rule is only included if it is in ``rerouted``, which lists the services
+        whose rule has just changed. The client then learns that the rule was removed.
+        """
+        catalog = self._reads.catalog
+        frame_names = list(islice(names, RULES_PER_FRAME))
+        rules: dict[ServiceName, dict[str, object] | None] = {}
+        for name in filter(catalog.shows, frame_names):
+            rule = catalog.routing(name)
+            if rule or name in rerouted:
+                rules[name] = _for_consumers(rule)
+
+        if rules:
+            self._connection.send(wire.RULES, self._id, wire.encode(rules))
+        return len(frame_names) == RULES_PER_FRAME
+
+
+def _for_consumers(rule: RoutingRule | None) -> dict[str, object] | None:
+    """Return the fields of a rule that consumers use. The others decode to their defaults.
+
+    Every watch receives the rule, and a rollout's plan and verdict would be most of its size.
+    """
+    if rule is None:
+        return None
+
+    rollout = None
+    if rule.rollout is not None:
+        rollout = {
+            "version": rule.rollout.version,
+            "limit": rule.rollout.limit,
+            "state": rule.rollout.state,
+        }
+    return {**msgspec.structs.asdict(rule), "rollout": rollout, "accepted": ()}
+
+
+class _UnsentRows(NamedTuple):
+    """The rest of a snapshot that is being sent. A row is an encoded instance."""
+
+    revision: int
+    remaining: int
+    rows: Iterator[Row]
+
+
+class NativeWatch:
+    """A watch on a native connection.
+
+    It receives updates from a ``ReadView`` and sends them to the client as frames.
+
+    If the client has asked for routing rules, they are sent ahead of the instances: by
+    ``_service_rule`` in a watch of one service, and by ``_all_rules`` in a watch of all services.
+
+    A snapshot may need many frames, so ``send_next_part`` sends one at a time: first the rules of
+    all services, then the rows, and then any request for confirmation that came up meanwhile.
+    """
+
+    __slots__ = (
+        "_all_rules",
+        "_catch_up_soon",
+        "_connection",
+        "_id",
+        "_service_rule",
+        "_unsent_confirmation",
+        "_unsent_rows",
+        "consumer",
+        "filtering_grants",
+        "reads",
+        "size",
+        "watcher",
+    )
+
+    def __init__(
+        self,
+        connection: FramedConnection,
+        watch_id: int,
+        reads: ReadView,
+        service: str,
+        catch_up_soon: Callable[[], None],
+        *,
+        wants_rules: bool,
+        is_resumed: bool,
+    ) -> None:
+        """Create a watch. ``catch_up_soon`` schedules the next call of ``send_next_part``."""
+        self._catch_up_soon = catch_up_soon
+        self._connection = connection
+        self.reads = reads
+        self._id = watch_id
+
+        self._all_rules: AllRulesSender | None = None
+        self._service_rule: ServiceRuleSender | None = None
+        if wants_rules and service == ALL:
+            self._all_rules = AllRulesSender(connection, watch_id, reads)
+        elif wants_rules:
+            self._service_rule = ServiceRuleSender(
+                connection, watch_id, reads, service, is_resumed=is_resumed
+            )
+
+        self._unsent_rows: _UnsentRows | None = None
+        """The snapshot that is being sent, if any."""
+        self._unsent_confirmation = 0
+        """The revision that the client is asked to confirm after that snapshot, or 0."""
+
+        self.watcher: Watcher
+        """The registry's side of the watch, which ``NativeWatches.begin`` sets."""
+        self.size = 0
+        """The number of bytes that the watch counts toward its client's limit."""
+        self.consumer: Consumer | None = None
+        """The entry that lists the client as a caller of the service, if it is one."""
+        self.filtering_grants: Grants | None = None
+        """The client's grants at the time when the watch started.
+
+        This is None unless the watch covers all services and is filtered by those grants.
+        """
+
+    @property
+    def is_slow(self) -> bool:
+        """True if changes must wait, because of a full write buffer or an unfinished snapshot."""
+        return self._connection.is_slow or self._unsent_rows is not None
+
+    @property
+    def is_behind(self) -> bool:
+        """True if a part of a snapshot or some changes have yet to be sent."""
+        return self._unsent_rows is not None or self.watcher.is_lagging
+
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        """Start sending a snapshot of the watched instances."""
+        if self._service_rule is not None:
+            self._service_rule.send_if_changed(revision)
+        self._unsent_rows = _UnsentRows(revision, len(records), records.rows())
+        if self._all_rules is not None:
+            self._all_rules.begin_snapshot(records.services())
+        self.send_next_part()
+
+    def send_next_part(self) -> None:
+        """Send the next frame of a pending snapshot.
+
+        No changes are sent until the snapshot is complete.
+        """
+        if self._unsent_rows is None:
+            return
+        if self._all_rules is not None:
+            has_more_rules = self._all_rules.send_snapshot_part()
+            if has_more_rules:
+                self._catch_up_soon()
+                return
+
+        revision, remaining, rows = self._unsent_rows
+        part: list[msgspec.Raw] = []
+        size = 0
+        for row in islice(rows, wire.RECORDS_PER_SNAPSHOT_MAX):
+            part.append(msgspec.Raw(row))
+            size += len(row)
+            if size >= SNAPSHOT_PART_BYTES:
+                break
+
+        remaining -= len(part)
+        has_more = remaining > 0
+        self._unsent_rows = _UnsentRows(revision, remaining, rows) if has_more else None
+        self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, has_more)))
+
+        if has_more:
+            self._catch_up_soon()
+        elif self._unsent_confirmation:
+            self.request_confirmation(self._unsent_confirmation)
+
+    def request_confirmation(self, revision: int) -> None:
+        """Ask the client to confirm a revision, as soon as all of it has been sent."""
+        if self._unsent_rows is None:
+            self._unsent_confirmation = 0
+            self._connection.send(wire.CONFIRM, self._id, wire.encode(revision))
+        else:
+            self._unsent_confirmation = revision
+
+    def send_changes(self, batch: ChangeBatch) -> None:
+        """Send a batch of changes to the client.
+
+        The encoded batch is cached and shared by all connections.
+        """
+        if self._all_rules is not None:
+            self._all_rules.send_for_changes(batch)
+
+        if not batch.changes:
+            self.send_bookmark(batch.revision)
+            return
+
+        # ``rerouted`` names the services whose rule or call settings may have changed. A resumed
+        # watch has had no snapshot, so it may have yet to send the rule for the first time.
+        service_rule = self._service_rule
+        if service_rule is not None and (batch.rerouted or not service_rule.has_sent):
+            service_rule.send_if_changed(batch.revision)
+
+        body = batch.encoded.get("native")
+        if body is None:
+            body = wire.encode((batch.revision, batch.changes))
+            batch.encoded["native"] = body
+        self._connection.send(wire.CHANGES, self._id, body)
+
+    def send_bookmark(self, revision: int) -> None:
+        """Tell the client that its instances are still current at a revision."""
+        if self._service_rule is not None:
+            self._service_rule.send_if_changed(revision)
+        self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
+
+    def request_sample(self) -> None:
+        """Ask the client for a sample of its load balancing decisions, for diagnostics."""
+        self._connection.send(wire.WHICH, self._id)
+
+    def send_weights(self, body: bytes) -> None:
+        """Send load-based weights for the instances, unless the watch is slow."""
+        if not self.is_slow:
+            self._connection.send(wire.WEIGHTS, self._id, body)
 
 
 class NativeWatches:

@@ -14,8 +14,8 @@ from waypost._protocol.native.wire import Resolve
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.http_server.validation import Parameters
 from waypost._server.api.prometheus.targets import group_of
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.namespaces import is_listed, service_in

@@ -18,9 +18,9 @@ from waypost._protocol.routing.queries import select
 from waypost._server.api.http_server.app import AtOnce, HttpApi, Response
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import Parameters, read_body
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.api.http_server.router import PathRoutes, Router, with_heads
+from waypost._server.api.http_server.validation import Parameters, read_body
 from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import login
 from waypost._server.api.rest.call import Call, RestState

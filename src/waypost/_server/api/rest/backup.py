@@ -8,8 +8,7 @@ import asyncio
 from collections.abc import Iterator
 from typing import Final
 
-from waypost._server.api.http_server.disconnects import run_until_disconnect
-from waypost._server.api.http_server.request import Request
+from waypost._server.api.http_server.request import Request, run_until_disconnect
 from waypost._server.registry.writes.admission import Backups
 
 CONTENT_TYPE: Final = "application/vnd.waypost.snapshot"

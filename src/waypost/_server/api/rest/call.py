@@ -8,7 +8,7 @@ import msgspec
 from waypost._protocol.health_checks import Check
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
-from waypost._server.api.http_server.requests import Parameters, sender_of
+from waypost._server.api.http_server.validation import Parameters, sender_of
 from waypost._server.api.rest.bodies import Registration
 from waypost._server.api.rest.field_types import ID_SCHEMA, SERVICE_SCHEMA
 from waypost._server.api.rest.metrics import HttpMetrics

@@ -7,7 +7,7 @@ import msgspec
 
 from waypost._decoding import UNDECODABLE
 from waypost._protocol.field_limits import validate_json_size
-from waypost._server.api.http_server.requests import listed
+from waypost._server.api.http_server.validation import listed
 from waypost._server.api.rest.bodies import Batch
 from waypost.errors import Invalid, did_you_mean, none_of
 

@@ -17,8 +17,8 @@ from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.native.wire import Consistency, Resolve
 from waypost._protocol.overrides import drain_warning
 from waypost._server.api.http_server.app import Response, compacted, response_of
-from waypost._server.api.http_server.requests import read_number
 from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.api.http_server.validation import read_number
 from waypost._server.api.rest.backup import BackupStream
 from waypost._server.api.rest.bodies import (
     Alive,

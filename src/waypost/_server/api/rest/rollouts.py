@@ -8,7 +8,7 @@ from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutRequest, omitted_fields
 from waypost._server.api.http_server.app import Response
-from waypost._server.api.http_server.requests import read_body
+from waypost._server.api.http_server.validation import read_body
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady
 from waypost._server.api.rest.field_types import Text

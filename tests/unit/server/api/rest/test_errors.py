@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, check_problem, path_of
 from waypost._protocol.native.wire import Resolve, Resolved
-from waypost._server.api.http_server import requests
+from waypost._server.api.http_server import validation
 from waypost._server.api.rest.errors import error_response
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost.errors import (
@@ -330,7 +330,7 @@ async def test_oversized_body_gets_413_with_or_without_length(
         for _ in range(40):
             yield b" " * 65_536
 
-    content = b" " * (requests.BODY_BYTES_MAX + 1) if has_length else chunks()
+    content = b" " * (validation.BODY_BYTES_MAX + 1) if has_length else chunks()
     response = await rest.request("PUT", WEB_1, 413, content=content)
 
     assert response.json()["field"] == "body"
@@ -338,7 +338,7 @@ async def test_oversized_body_gets_413_with_or_without_length(
 
 
 async def test_body_at_the_size_limit_is_accepted(rest: RestHarness) -> None:
-    content = json.dumps(INSTANCE).encode().ljust(requests.BODY_BYTES_MAX)
+    content = json.dumps(INSTANCE).encode().ljust(validation.BODY_BYTES_MAX)
 
     await rest.request("PUT", WEB_1, 201, content=content)
 
@@ -378,7 +378,7 @@ async def test_endless_headers_close_the_connection(rest: RestHarness) -> None:
 
 
 async def test_incomplete_body_gets_408(rest: RestHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "BODY_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(validation, "BODY_TIMEOUT_S", 0.2)
     head = f"PUT {WEB_1} HTTP/1.1\r\nhost: x\r\ncontent-length: 40\r\n\r\n"
 
     raw = await rest.raw(head.encode() + b'{"host": "h"')
@@ -392,7 +392,7 @@ async def test_incomplete_body_gets_408(rest: RestHarness, monkeypatch: pytest.M
 async def test_slow_senders_do_not_block_other_clients(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "BODY_TIMEOUT_S", 3_600)
+    monkeypatch.setattr(validation, "BODY_TIMEOUT_S", 3_600)
     writers: list[asyncio.StreamWriter] = []
     for _ in range(100):
         _, writer = await asyncio.open_connection(rest.host, rest.port)

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.api.http_server.request import RequestHead
-from waypost._server.api.http_server.request_parser import RequestParser
-from waypost._server.api.http_server.requests import check_head
+from waypost._server.api.http_server.request_reader import RequestParser
+from waypost._server.api.http_server.validation import check_head
 
 HEADERS = b"Host: a\r\nAuthorization: Bearer t\r\nContent-Length: 2\r\n\r\n"
 PUT = b"PUT /a HTTP/1.1\r\n" + HEADERS

@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, path_of
 from waypost._protocol.native.wire import Resolve, Resolved
-from waypost._server.api.http_server import connection, requests, server
+from waypost._server.api.http_server import connection, server, validation
 from waypost._server.registry.views.unfiltered import LocalView
 
 
@@ -105,7 +105,7 @@ async def test_second_stop_has_no_effect(rest: RestHarness) -> None:
 async def test_stop_closes_idle_and_unfinished_requests(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "BODY_TIMEOUT_S", 3_600)
+    monkeypatch.setattr(validation, "BODY_TIMEOUT_S", 3_600)
     idle = await asyncio.open_connection(rest.host, rest.port)
     in_head = await asyncio.open_connection(rest.host, rest.port)
     in_head[1].write(b"GET / HTT")

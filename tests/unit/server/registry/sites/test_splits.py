@@ -15,7 +15,7 @@ from tests.unit.server.registry.sites.test_apis import hosts
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.api.native import watch_rules
+from waypost._server.api.native import watches
 from waypost._server.cluster import site_updates
 from waypost._server.registry import observers
 from waypost._server.registry.writes.errors import unwrap
@@ -103,7 +103,7 @@ async def test_spill_over_avoids_a_rolled_back_version_at_each_site(network: Sit
 async def test_link_copies_many_rules_and_frees_them(
     network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watch_rules, "RULES_PER_FRAME", 2)
+    monkeypatch.setattr(watches, "RULES_PER_FRAME", 2)
     b, names = await network.site("b"), ["orders", *"vwxyz"]
     for name in names:
         await b.register(name, "one")
