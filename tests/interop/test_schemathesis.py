@@ -10,9 +10,10 @@ import pytest
 import schemathesis
 
 from tests.support.nodes import server_in_thread
+from waypost._probes.dialing import NotDialled
 from waypost._server.api.rest.openapi import document
 from waypost._server.api.rest.routes import OPERATIONS
-from waypost._server.transport.dialer import Dialer, NotDialled
+from waypost._server.transport.dialer import Dialer
 from waypost.model._limits import RULE_ITEMS_MAX
 
 CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"

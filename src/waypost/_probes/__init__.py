@@ -1,1 +1,7 @@
-"""TODO: describe this package."""
+"""Runs one probe of a check: over TCP, HTTP or gRPC, or as a script.
+
+Nodes, agents and the inbound proxy of ``waypost run`` decide when to probe, and each call
+``Probes.probe`` in ``probe``. It asks the caller's dialer (``dialing``) for an allowed address,
+connects, and sends the request that ``http_probe`` or ``grpc_probe`` has encoded. The same module
+reads the response into a ``ProbeResult``. A redirect repeats these steps.
+"""

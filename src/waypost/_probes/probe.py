@@ -18,10 +18,10 @@ from waypost._net.host_names import address_family
 from waypost._net.host_port import join_host_port, split_host_port
 from waypost._net.os_errors import failure_reason
 from waypost._probes import grpc_probe, http_probe
+from waypost._probes.dialing import NotDialled, ProbeDialer
 from waypost._probes.probe_result import ProbeResult
 from waypost._probes.script_probe import Scripts
 from waypost._protocol.health_checks import Check
-from waypost._server.transport.dialer import Dialer, NotDialled
 
 REDIRECTS_MAX: Final = 10
 """The maximum number of redirects per probe, which prevents endless redirect loops.
@@ -77,7 +77,7 @@ class _Progress(msgspec.Struct):
 class Probes:
     """Runs probes with a shared dialer and shared TLS contexts."""
 
-    def __init__(self, dialer: Dialer, scripts: Scripts | None = None) -> None:
+    def __init__(self, dialer: ProbeDialer, scripts: Scripts | None = None) -> None:
         """Set up the prober. Script checks always fail if ``scripts`` is None."""
         self._dialer = dialer
         self._scripts = scripts

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from waypost._client.provider.check import Check, CheckDefinition, complete_checks
 from waypost._os.terminal import warn
+from waypost._probes.dialing import PlainDialer
 from waypost._probes.probe import Probes
 from waypost._probes.probe_result import ProbeResult
 from waypost._proxy.inbound.program import CHECKS_PATH, Probe
-from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance
 
 _STATUS_LINES: Final = {
@@ -45,7 +45,7 @@ class LocalChecks:
     ) -> None:
         """``program`` is the instance with the address on which the program listens."""
         self._is_stopping = is_stopping
-        self._prober = Probes(Dialer())
+        self._prober = Probes(PlainDialer())
         self._statuses = dict[str, str]()
         self.for_nodes = list[Check]()
         self.probes = dict[bytes, Probe]()

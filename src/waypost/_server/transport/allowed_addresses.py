@@ -17,7 +17,6 @@ This module checks only IP addresses. ``dialer`` resolves host names.
 from collections.abc import Collection
 from functools import lru_cache
 from ipaddress import (
-    IPv4Address,
     IPv4Network,
     IPv6Address,
     IPv6Network,
@@ -25,8 +24,9 @@ from ipaddress import (
 )
 from typing import Final, Literal
 
-from waypost._net.ip import Address, is_loopback, read_address
+from waypost._net.ip import is_loopback, read_address
 from waypost._net.name_caches import name_cache
+from waypost._probes.dialing import is_never_allowed
 from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network
@@ -42,47 +42,6 @@ ANYWHERE: Final = "*"
 
 The value is used for registrations by identities that may operate all services without a namespace.
 """
-_METADATA: Final = frozenset(
-    map(
-        IPv4Address,
-        (
-            "169.254.169.254",  # AWS, Azure, GCP, Oracle Cloud and others
-            "169.254.170.2",  # AWS container credentials
-            "169.254.170.23",
-            "100.100.100.200",  # Alibaba Cloud
-            "168.63.129.16",  # Azure platform services
-            "192.0.0.192",  # Oracle Cloud (legacy)
-        ),
-    )
-)
-_NEVER: Final[tuple[Network, ...]] = tuple(
-    map(
-        ip_network,
-        (
-            *map(str, _METADATA),
-            "169.254.0.0/16",  # link-local (RFC 3927)
-            "fe80::/10",  # link-local (RFC 4291)
-            "fd00:ec2::/32",  # AWS metadata over IPv6
-            "fd20:ce::/32",  # GCP metadata over IPv6
-            "fd00:42::/32",  # Scaleway metadata over IPv6
-            "0.0.0.0/8",
-            "::/128",
-            "224.0.0.0/4",
-            "255.255.255.255/32",
-            "ff00::/8",
-        ),
-    )
-)
-_ENDS_WITH_IPV4: Final = tuple(
-    map(
-        IPv6Network,
-        (
-            "::ffff:0:0/96",  # IPv4-mapped (RFC 4291)
-            "::ffff:0:0:0/96",  # IPv4-translated (RFC 7915)
-            "64:ff9b::/96",  # NAT64 (RFC 6052)
-        ),
-    )
-)
 
 
 class AllowedAddresses:
@@ -121,7 +80,7 @@ class AllowedAddresses:
 
     def _judge(self, address: str) -> Verdict:
         parsed = read_address(address)
-        if parsed is None or _is_never_allowed(parsed):
+        if parsed is None or is_never_allowed(parsed):
             return "never"
 
         listens_only_on_loopback = not self._own_host
@@ -142,23 +101,6 @@ def network_of(host: str) -> str:
     if isinstance(address, IPv6Address):
         return str(IPv6Network((address, 64), strict=False))
     return str(address or host)
-
-
-def _is_never_allowed(address: Address) -> bool:
-    if any(address in network for network in _NEVER):
-        return True
-    if isinstance(address, IPv4Address):
-        return False
-
-    last_32_bits = IPv4Address(int(address) & 0xFFFF_FFFF)
-    # Block this address, because it could reach a metadata service through NAT64. A NAT64 gateway
-    # with a custom prefix takes the IPv4 destination from the last 32 bits.
-    if last_32_bits in _METADATA:
-        return True
-
-    ends_with_ipv4 = any(address in network for network in _ENDS_WITH_IPV4)
-    inner = last_32_bits if ends_with_ipv4 else address.sixtofour
-    return inner is not None and _is_never_allowed(inner)
 
 
 def _network(given: str) -> Network:

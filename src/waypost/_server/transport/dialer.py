@@ -20,11 +20,11 @@ from typing import Final, TypeVar
 
 from waypost._net.host_names import HostNames, address_family, try_each
 from waypost._net.ip import Address, is_loopback, read_address
+from waypost._probes.dialing import NotDialled
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.lookup_shares import LookupShares
-from waypost.errors import Rejected
 
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256
 """The maximum number of concurrent connections to one address.
@@ -44,15 +44,6 @@ The TTL is short so that DNS changes take effect quickly.
 """
 
 _T = TypeVar("_T")
-
-
-class NotDialled(Rejected):
-    """Raised when the node declines to connect to an address, so the target's health is unknown."""
-
-    def __init__(self, message: str, *, is_busy: bool = False) -> None:
-        super().__init__(message)
-        self.is_busy = is_busy
-        """True if the cause is a limit on connections or lookups, and not a blocked address."""
 
 
 class Dialer:

@@ -27,12 +27,13 @@ from typing import Final, NamedTuple
 
 from waypost._net.host_port import join_host_port
 from waypost._net.os_errors import failure_reason
+from waypost._probes.dialing import NotDialled
 from waypost._protocol.native.provider_wire import Verified
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
-from waypost._server.transport.dialer import Dialer, NotDialled
+from waypost._server.transport.dialer import Dialer
 from waypost.model import NO_PORT, Instance, InstanceKey
 
 log = logging.getLogger("waypost.health_checks")

@@ -5,13 +5,14 @@ import asyncio
 import pytest
 
 from tests.support.waiting import wait_until
+from waypost._probes.dialing import NotDialled
 from waypost._server.features.checks.reachability import (
     QUEUED_MAX,
     TESTS_PER_S_MAX,
     BackgroundTests,
     Reachability,
 )
-from waypost._server.transport.dialer import Dialer, NotDialled
+from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance
 
 
