@@ -44,7 +44,7 @@ _HOMES = {
     "CheckDefinition": "waypost._client.provider.check",
     "Connector": "waypost._client.connect",
     "connect": "waypost._client.connect",
-    "RegistrationState": "waypost._client.provider.desired_instance",
+    "RegistrationState": "waypost._client.provider.desired_state",
     "Watch": "waypost._client.consumer.watch",
     "PendingRegistration": "waypost._client.provider.registration",
     "Registration": "waypost._client.provider.registration",

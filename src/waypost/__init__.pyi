@@ -14,7 +14,7 @@ from waypost._client.consumer.service_handle import Service, ServiceCall
 from waypost._client.consumer.watch import Watch
 from waypost._client.lookup import ResolveResult
 from waypost._client.provider.check import Check, CheckDefinition
-from waypost._client.provider.desired_instance import RegistrationState
+from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import PendingRegistration, Registration
 from waypost._client.registry import Registry, ServiceList
 from waypost._protocol.access.credentials import AuthMode

@@ -20,9 +20,7 @@ from typing import Final
 from waypost._balance.affinity import Ranking
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.least_response_time import LeastResponseTime
-from waypost._balance.policy import Policy, Rng
-from waypost._balance.random import Random
-from waypost._balance.round_robin import RoundRobin
+from waypost._balance.policy import Policy, Random, Rng, RoundRobin
 from waypost._balance.shares import assign_shares
 from waypost.model import InstanceId
 

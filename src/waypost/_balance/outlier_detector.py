@@ -8,7 +8,7 @@ This module records an outcome there, selects the peers and chooses the rule tha
 from collections.abc import Sequence
 
 from waypost._balance import outliers
-from waypost._balance.caller_affinity import CallersInstance
+from waypost._balance.affinity import CallersInstance
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.group import sample_of
 from waypost._balance.latency import SLOW_FACTOR, SLOWEST, Latency

@@ -2,12 +2,16 @@
 
 from collections.abc import Callable, Mapping
 
-from waypost._balance.custom import Custom, PolicyFunction
 from waypost._balance.least_response_time import LeastResponseTime
-from waypost._balance.policy import Policy, Rng
-from waypost._balance.random import Random
-from waypost._balance.round_robin import RoundRobin
-from waypost._balance.weighted import Weighted
+from waypost._balance.policy import (
+    Custom,
+    Policy,
+    PolicyFunction,
+    Random,
+    Rng,
+    RoundRobin,
+    Weighted,
+)
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost.errors import Invalid, did_you_mean
 

@@ -20,30 +20,30 @@ The pool has these sets of endpoints:
 - ``endpoints`` has the known instances that may get calls, normally the healthy ones.
 - Each group's ``preferred`` is the part of its instances that gets first attempts now.
 - ``serving`` has every instance that a first attempt or a retry can reach under the routing rule.
+
+Builds the ``Choice`` that explains a pick, from the current state of a pool.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import ceil
 from typing import NoReturn
 
 from waypost._balance import membership
-from waypost._balance.affinity import AffinityKey, digest_of
-from waypost._balance.caller_affinity import CallerKey, CallersInstance
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.affinity import AffinityKey, CallerKey, CallersInstance, digest_of
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.explainer import explain_pick
-from waypost._balance.explanation import Choice
+from waypost._balance.explanation import Candidate, Choice
 from waypost._balance.group import Group
 from waypost._balance.latency import SLOW_FACTOR, Latency
 from waypost._balance.least_response_time import LeastResponseTime
+from waypost._balance.membership import POOL_SIZE_MIN, PostponementBudget
 from waypost._balance.outcome import Outcome
 from waypost._balance.outlier_detector import OutlierDetector
-from waypost._balance.policy import Rng
+from waypost._balance.policy import PolicyFunction, Rng
 from waypost._balance.policy_names import name_of, validate_policy
-from waypost._balance.postponement import POOL_SIZE_MIN, PostponementBudget
-from waypost._balance.refusal import OUTDATED, why_none
+from waypost._balance.refusal import OUTDATED, why_none, why_unfit
 from waypost._balance.routing import Routing
 from waypost._balance.shares import LONG_AGO, NEVER, SLOW_START_NS
+from waypost._net.host_port import join_host_port
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance
@@ -85,6 +85,76 @@ time, a count protects a quiet consumer for long, and barely shifts the load of 
 """
 _CALLS_TO_AVOID_MAX = 32
 """The upper limit for that number of calls, however often the instance has failed."""
+
+
+def explain_pick(
+    chosen: TrackedEndpoint | None,
+    *,
+    usable: Iterable[TrackedEndpoint],
+    known: Sequence[TrackedEndpoint],
+    policy_name: str,
+    routing: Routing,
+    latency: Latency,
+) -> Choice:
+    """Describe every instance of a pool, and the most recent pick.
+
+    Args:
+        chosen: The endpoint that was picked, or None if the pick failed.
+        usable: The endpoints that could get calls when the pool was last rebuilt.
+        known: All endpoints, including the unhealthy ones.
+        policy_name: The name of the pool's policy.
+        routing: The pool's groups of instances.
+        latency: The pool's latency estimates.
+    """
+    in_use = {endpoint for endpoint in usable if not endpoint.is_withdrawn}
+    average_cost = latency.unit()
+
+    def describe(endpoint: TrackedEndpoint) -> Candidate:
+        if endpoint in in_use:
+            why_excluded = routing.why_unused(endpoint)
+        else:
+            why_excluded = why_unfit(endpoint.record)
+        return Candidate(
+            id=endpoint.id,
+            address=join_host_port(endpoint.instance.host, endpoint.instance.port),
+            share=0.0 if why_excluded else endpoint.share,
+            why=why_excluded or endpoint.why,
+            in_flight=endpoint.in_flight,
+            slowness=endpoint.cost / average_cost,
+            load_weight=endpoint.load_weight,
+        )
+
+    # A healthy instance that is not in use has arrived since the last rebuild, and is left out.
+    listed = [
+        endpoint for endpoint in known if endpoint in in_use or not is_pickable(endpoint.record)
+    ]
+    compared = _compared_with(chosen, routing)
+
+    versions = routing.versions
+    version_share = None
+    if versions and chosen:
+        version_share = versions.split.shares.get(chosen.instance.version, 0)
+
+    return Choice(
+        policy=policy_name,
+        chosen=None if chosen is None else describe(chosen),
+        compared=tuple(map(describe, compared)),
+        candidates=tuple(map(describe, listed)),
+        usual_ms=latency.usual_ns / 1e6,
+        version_share=version_share,
+    )
+
+
+def _compared_with(chosen: TrackedEndpoint | None, routing: Routing) -> list[TrackedEndpoint]:
+    """Return the distinct endpoints that the policy compared for a pick, if they are known."""
+    policy = routing.group_of(chosen).policy if chosen else None
+    if not isinstance(policy, LeastResponseTime):
+        return []
+
+    compared = policy.compared
+    if chosen not in compared:  # Another thread's pick has overwritten the comparison.
+        return []
+    return list(dict.fromkeys(compared))
 
 
 class ServicePool:

@@ -14,23 +14,217 @@ consumer treats the failures differently only while it trusts that rollout (see 
 A pick needs no lock, because a group is published only after its policy has instances, and a
 published ``Versions`` object is never changed. In this module, a ``digest`` is the hash of a call's
 affinity key, or None if the call has no key.
+
+Chooses the version for each attempt of a call, if a routing rule gives versions shares of calls.
+
+The instances of each version are a ``Group``. A version loses its share while this consumer has
+ejected all of its instances. That does not apply during a rollout that the consumer trusts, because
+the rollout must see the failures of a bad version to roll it back (see ``rollout_trust``).
+
+A ``digest`` is the hash of a call's affinity key, or None if the call has no key.
+
+Chooses the version for a call, according to the shares of a routing rule.
+
+Calls without a key follow the golden-ratio sequence, whose error grows only with the logarithm of
+the number of calls. The sequence starts at a random point, so a process that makes a single call is
+unbiased too. It has no period, so it does not fall in step with a repeating pattern of requests.
+
+A key belongs to the version that wins a weighted rendezvous hash. If one share grows and the others
+shrink in proportion, keys therefore move only to the growing version.
+
+Source: Knuth, The Art of Computer Programming, volume 3, section 6.4.
+
+Decides whether a consumer leaves a failing canary to the rollout, or avoids it by itself.
+
+A canary is the new version of a rollout. The registry rolls it back if the consumers report that
+its calls fail. If a consumer ejected the canary at the first failures, the registry would see too
+few of them to decide. A consumer therefore keeps calling the canary, except in two cases:
+
+- The consumer's reports do not reach the rollout.
+- The canary has failed for so long that the rollout should have been rolled back.
 """
 
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, count
+from typing import Final
 
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.affinity import distance, fraction_of
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.group import Group
-from waypost._balance.policy import Rng
+from waypost._balance.outliers import FAILING
+from waypost._balance.policy import PolicyFunction, Rng
 from waypost._balance.policy_names import create_policy
-from waypost._balance.rollout_trust import RolloutTrust
-from waypost._balance.split import golden_sequence
-from waypost._balance.versions import Versions, sizes_of
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.routing.preference import shares_among, tiers_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import Record, is_resolvable
+
+_TURN: Final = 1 << 32
+"""The number of points on the circle that the shares divide."""
+_GOLDEN_STEP: Final = 0x9E3779B9
+"""``_TURN`` divided by the golden ratio."""
+
+_ATTEMPTS_PER_VERSION: Final = 2
+"""The number of failed attempts after which a call prefers the other versions.
+
+One failure is usually the instance's fault, and leaving the version then would send all retries to
+a small canary. With the default of three attempts, the last one still escapes a broken version.
+"""
+
+FAILING_SECONDS_MAX: Final = 20
+"""The number of seconds with failures of the canary after which the pool may eject that version.
+
+A rollout needs at most four report intervals and about 20 failures for its verdict. If the rule has
+not changed by then, the registry cannot write, or it ignores or lacks this consumer's reports.
+"""
+
+
+def golden_sequence(random: Rng) -> Iterator[int]:
+    """Return the points for ``Split.next_version``. Threads can share the iterator."""
+    return count(int(random() * _TURN), _GOLDEN_STEP)
+
+
+class Split:
+    """The fraction of the calls that each available version receives."""
+
+    __slots__ = ("_ends", "_points", "_versions", "shares")
+
+    def __init__(self, shares: Mapping[str, float], points: Iterator[int]) -> None:
+        """Create a split that draws from ``points``, which is a ``golden_sequence``.
+
+        Pass the same iterator to each new split. If the sequence restarted whenever the shares
+        change, the calls would be divided less evenly.
+        """
+        self.shares = shares
+        self._points = points
+        self._versions = sorted(shares)
+        self._ends = list(accumulate(shares[version] * _TURN for version in self._versions[:-1]))
+        """The point at which each version's part of the circle ends. The last one has the rest."""
+
+    def next_version(self) -> str:
+        """Return the version for the first attempt of a call without a key."""
+        point = next(self._points) % _TURN
+        return self._versions[bisect_right(self._ends, point)]
+
+    def versions_for(self, key: bytes) -> list[str]:
+        """Return the versions in the order in which a key prefers them.
+
+        This is weighted rendezvous hashing. ``distance`` turns a uniform number u into
+        ``-log(1 - u)``. Divided by the shares, each version's result is the smallest with a
+        probability that equals its share.
+        """
+
+        def distance_to(version: str) -> float:
+            return distance(fraction_of(key, f"version {version}")) / self.shares[version]
+
+        return sorted(self._versions, key=distance_to)
+
+    def shuffled(self, random: Rng) -> list[str]:
+        """Return the versions in a random order, in which larger shares tend to come first."""
+        return sorted(self._versions, key=lambda version: distance(random()) / self.shares[version])
+
+
+def sizes_of(groups: Mapping[str, Group]) -> dict[str, int]:
+    """Return the number of instances of each version."""
+    return {version: len(group.endpoints) for version, group in groups.items()}
+
+
+def _ejected_versions(rule: RoutingRule, groups: Mapping[str, Group], now_ns: int) -> list[str]:
+    """Return the versions that lose their share because all of their instances are ejected."""
+    with_share = shares_among(rule, sizes_of(groups))
+    ejected = [version for version in with_share if groups[version].are_all_ejected_at(now_ns)]
+    # If every version is ejected, all keep their shares, because the calls must go somewhere.
+    return ejected if len(ejected) < len(with_share) else []
+
+
+class Versions:
+    """The usable versions of a service that has a routing rule, and their current shares."""
+
+    def __init__(
+        self,
+        rule: RoutingRule,
+        groups: Mapping[str, Group],
+        points: Iterator[int],
+        now_ns: int,
+        *,
+        trusts_rollout: bool,
+    ) -> None:
+        """Compute the shares. At least one of the groups must have a share in the rule."""
+        self._groups = groups
+        self.trusts_rollout = trusts_rollout
+        """Whether a rollout compares the versions, and can be relied on to roll back."""
+        self.ejected = [] if trusts_rollout else _ejected_versions(rule, groups, now_ns)
+        """The versions that have lost their share because all of their instances are ejected."""
+
+        remaining = {
+            version: group for version, group in groups.items() if version not in self.ejected
+        }
+        self.split = Split(shares_among(rule, sizes_of(remaining)), points)
+
+    def pick(self) -> TrackedEndpoint:
+        """Pick the instance for a first attempt without a key."""
+        return self._groups[self.split.next_version()].policy.pick()
+
+    def first(self, digest: bytes | None) -> Group:
+        """Return the group for a first attempt."""
+        if digest:
+            version = self.split.versions_for(digest)[0]
+        else:
+            version = self.split.next_version()
+        return self._groups[version]
+
+    def for_retry(
+        self, tried: Iterable[TrackedEndpoint], digest: bytes | None, random: Rng
+    ) -> list[Group]:
+        """Return the groups that a retry may use, beginning with the best."""
+        failures = Counter(endpoint.instance.version for endpoint in tried)
+        versions = self.split.versions_for(digest) if digest else self.split.shuffled(random)
+        # Move the versions that have failed too often to the end. The sort keeps the rest in order.
+        versions.sort(key=lambda version: failures[version] >= _ATTEMPTS_PER_VERSION)
+        return [self._groups[version] for version in (*versions, *self.ejected)]
+
+
+class RolloutTrust:
+    """Tracks whether one pool relies on the rollout of its service."""
+
+    def __init__(self) -> None:
+        self._rule: RoutingRule | None = None
+        self._canary: str | None = None
+        """The new version of this site's active rollout, if there is one."""
+        self._can_report = True
+        """Whether the rollout learns the outcomes of this pool's calls."""
+        self._failing_seconds_left = 0
+        self._next_second_ns = 0
+        """The time from which a failure of the canary uses up another second."""
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether a rollout is active, and can be relied on to roll a failing canary back."""
+        return self._canary is not None and self._can_report and self._failing_seconds_left > 0
+
+    def set_rule(self, rule: RoutingRule | None, *, can_report: bool) -> None:
+        """Set the service's routing rule. Any change of the rule restarts the count of seconds."""
+        if rule != self._rule:
+            self._failing_seconds_left = FAILING_SECONDS_MAX
+        self._rule = rule
+        self._can_report = can_report
+        # The rollout of another site gets no reports from this one.
+        self._canary = None if rule is None or rule.is_remote else rule.canary
+
+    def note_failure(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
+        """Record a failed or rejected call. Return True if it uses up the last second."""
+        is_canary = endpoint.instance.version == self._canary
+        is_failing_canary = is_canary and endpoint.error_rate > FAILING
+        is_new_second = now_ns >= self._next_second_ns
+        if not (is_failing_canary and is_new_second and self._failing_seconds_left > 0):
+            return False
+
+        self._failing_seconds_left -= 1
+        self._next_second_ns = now_ns + 1_000_000_000
+        return self._failing_seconds_left == 0
 
 
 def _may_be_reserve(record: Record) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._calls.request import KeyFunction
 from waypost._calls.route import Route

@@ -16,12 +16,12 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from waypost._balance.affinity import AffinityKey
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.policy import PolicyFunction
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.consumer.watch import ChangeQueue
 from waypost._client.core import ClientCore, open_core
 from waypost._client.provider.check import Check
-from waypost._client.provider.desired_instance import RegistrationState
+from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
 from waypost._client.settings.options import ConnectOptions

@@ -12,15 +12,15 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from waypost._balance.custom import PolicyFunction
 from waypost._balance.load_weights import REPORT_S
+from waypost._balance.policy import PolicyFunction
 from waypost._client.consumer.service import LiveService
 from waypost._client.consumer.service_handle import Service
 from waypost._client.consumer.watch import Watch
 from waypost._client.core import ClientCore
 from waypost._client.lookup import NO_STALE_LIMIT, Lookup, ResolveResult
 from waypost._client.provider.check import Check
-from waypost._client.provider.desired_instance import HOST_TO_FIND
+from waypost._client.provider.desired_state import HOST_TO_FIND
 from waypost._client.provider.registration import (
     PendingRegistration,
     Registration,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Self, Unpack
 
 from waypost._balance.affinity import AffinityKey
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_policy
 from waypost._calls.balancer import Balancer, router_of
 from waypost._client.blocking import live_service_of
@@ -22,8 +22,7 @@ from waypost._protocol.calls.call_settings import PolicyName
 from waypost._protocol.calls.destinations import full_host_of
 from waypost.errors import Invalid, WaypostError
 from waypost.model import validate_service
-from waypost.simple._call import Choice, ProviderCall, RequestOptions
-from waypost.simple._http_clients import HttpClients
+from waypost.simple._call import Choice, HttpClients, ProviderCall, RequestOptions
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import origin_of, url_of
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Self
 
 from waypost._balance.affinity import AffinityKey
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.policy import PolicyFunction
 from waypost._client.blocking import BlockingRegistration, BlockingService, current_core
 from waypost._client.connect import connect
 from waypost._client.provider.check import Check

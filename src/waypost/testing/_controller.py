@@ -4,24 +4,33 @@ Invariants:
 
 - A client that responds to pings keeps its lease, no matter how far the clock is advanced.
 - When an operation returns, every responsive client has applied the resulting changes.
+
+Waits for the clients of a test registry, so that a test does not depend on real time.
+
+Simulates a hung client by partitioning its connection without either side noticing.
+
+The client is connected to a stub that responds to pings and acknowledges all writes, so that it
+does not reconnect. The registry gets a transport that discards its output and never receives data.
 """
 
 import asyncio
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+from collections.abc import Callable, Container, Iterator
+from typing import Any, Final, NamedTuple
 
 from waypost._client.settings.namespace import chosen_namespace
+from waypost._decoding import UNDECODABLE
 from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import Expire
+from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost._protocol.native.wire import DEADLINE_MS, PINGS_PER_LEASE
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import Server
 from waypost._server.registry.views.pull_watch import follow
-from waypost.errors import Invalid, UnknownInstance
+from waypost.errors import Invalid, ProtocolViolation, UnknownInstance
 from waypost.model import HealthFilter, Query, Record, qualified, validate_service
-from waypost.testing._clients import ResponsiveClients
-from waypost.testing._partition import Cut
+from waypost.model._limits import REQUEST_BYTES_MAX
 from waypost.testing._providers import (
     Provider,
     describe_provider,
@@ -29,8 +38,176 @@ from waypost.testing._providers import (
     matches_provider,
 )
 
+RESPONSE_TIMEOUT_S: Final = 0.5
+"""How long a client may take to respond, in real time, before it is considered hung.
+
+Local clients respond within milliseconds, so this leaves a wide margin for a busy machine.
+"""
+_BUSY_POLLS: Final = 50
+"""The number of event loop iterations to busy-poll for a client's response.
+
+Most clients respond within this many iterations. After that, there is a sleep between polls.
+"""
+
 WAIT_S: Final = 5.0
 """The default timeout of ``wait_for``. It is long enough for a provider process to start."""
+
+
+class ResponsiveClients:
+    """The connected clients, except those that the test has cut off and those that are hung.
+
+    A client counts as hung once it has not answered a ping in time, and until ``forget_hung``.
+    """
+
+    def __init__(self, native: NativeServer, cut_off: Container[NativeConnection]) -> None:
+        """Follow the clients of a server. The caller keeps ``cut_off`` up to date."""
+        self._native = native
+        self._cut_off = cut_off
+        self._hung: set[NativeConnection] = set()
+        self._latest_ping = 0
+        """The number of the latest ping, which clients echo."""
+
+    def forget_hung(self) -> None:
+        """Give the hung clients another chance, at the start of a new operation."""
+        self._hung.clear()
+
+    async def ping_all(self) -> None:
+        """Ping every client and wait for the responses. Mark clients that time out as hung."""
+        self._latest_ping += 1
+        ping = self._latest_ping
+        pinged: set[NativeConnection] = set()
+        polls = 0
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + RESPONSE_TIMEOUT_S
+
+        while silent := self._without_echo(ping):
+            if loop.time() > deadline:
+                self._hung.update(silent)
+                return
+
+            for connection in silent:
+                if connection not in pinged and connection.handler.is_handshake_done:
+                    pinged.add(connection)
+                    connection.ping(ping)
+            await _pause(polls)
+            polls += 1
+
+    async def wait_until_applied(self) -> None:
+        """Wait until every client has confirmed the changes sent to its watches, or time is up."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + RESPONSE_TIMEOUT_S
+        polls = 0
+        while self._poll_unconfirmed():
+            if loop.time() > deadline:
+                return
+            await _pause(polls)
+            polls += 1
+
+    def _without_echo(self, ping: int) -> list[NativeConnection]:
+        return [client for client in self._connections() if client.echoed < ping]
+
+    def _poll_unconfirmed(self) -> list[NativeConnection]:
+        """Poll every client, and return those that have yet to confirm a change."""
+        return [client for client in self._connections() if not client.handler.poll_confirmations()]
+
+    def _connections(self) -> Iterator[NativeConnection]:
+        for connection in self._native.connections:
+            if connection not in self._cut_off and connection not in self._hung:
+                yield connection
+
+
+async def _pause(polls_so_far: int) -> None:
+    """Let the event loop run between two polls."""
+    await asyncio.sleep(0 if polls_so_far < _BUSY_POLLS else 0.001)
+
+
+class Cut:
+    """A partitioned client connection."""
+
+    def __init__(self, connection: NativeConnection, revision: Callable[[], int]) -> None:
+        transport = connection.transport
+        assert transport is not None, "Only an open connection can be partitioned."
+        self._transport = transport
+        self._null_transport = _NullTransport(connection)
+        connection.transport = self._null_transport
+        transport.set_protocol(_Acknowledger(transport, revision))
+        transport.resume_reading()
+
+    def break_off(self) -> None:
+        """Close the registry's side of the connection."""
+        self._null_transport.abort()
+
+    def end(self) -> None:
+        """Close both sides of the connection, so that the client reconnects."""
+        self._null_transport.abort()
+        self._transport.abort()
+
+
+class _Acknowledger(asyncio.Protocol):
+    """A stub server that acknowledges writes without applying them.
+
+    The stub includes the registry's current revision in its responses, because clients ignore
+    responses with an older revision.
+    """
+
+    def __init__(self, transport: asyncio.Transport, revision: Callable[[], int]) -> None:
+        self._transport = transport
+        self._revision = revision
+        self._reader: FrameReader | None = FrameReader(REQUEST_BYTES_MAX)
+
+    def data_received(self, data: bytes) -> None:
+        if self._reader is None:
+            return
+        try:
+            for frame in self._reader.feed(data):
+                self._respond(*frame)
+        # A parse error means that the partition began in the middle of a frame. Ignore all further
+        # data on this connection.
+        except (ProtocolViolation, *UNDECODABLE):
+            self._reader = None
+
+    def _respond(self, kind: int, frame_id: int, body: bytes) -> None:
+        if kind == wire.PING:
+            self._transport.write(encode_frame(wire.PONG, frame_id))
+        elif kind in (wire.WRITE, wire.ATTACH, wire.DETACH):
+            commands = len(provider_wire.decode_write(body)) if kind == wire.WRITE else 1
+            outcomes = wire.encode(provider_wire.Outcomes(self._revision(), [0] * commands))
+            self._transport.write(encode_frame(wire.OUTCOMES, frame_id, outcomes))
+
+
+class _NullTransport(asyncio.Transport):
+    """A transport that discards all writes."""
+
+    def __init__(self, connection: NativeConnection) -> None:
+        super().__init__()
+        self._connection = connection
+        self._is_closed = False
+
+    def write(self, data: Any) -> None:
+        pass
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        pass
+
+    def resume_reading(self) -> None:
+        pass
+
+    def can_write_eof(self) -> bool:
+        return False
+
+    def is_closing(self) -> bool:
+        return self._is_closed
+
+    def close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
+
+    def abort(self) -> None:
+        self.close()
 
 
 class FakeClock:

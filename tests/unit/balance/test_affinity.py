@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from tests.unit.balance.records import record
 from waypost._balance import affinity
-from waypost._balance.caller_affinity import CallerKey
+from waypost._balance.affinity import CallerKey
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.pool import ServicePool

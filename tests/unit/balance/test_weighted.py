@@ -9,8 +9,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.balance.records import record
+from waypost._balance.policy import SLOTS_MAX, lay_out, slots_of
 from waypost._balance.pool import ServicePool
-from waypost._balance.weighted import SLOTS_MAX, lay_out, slots_of
 
 pytestmark = pytest.mark.slow
 

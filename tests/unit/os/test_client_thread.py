@@ -11,7 +11,7 @@ import waypost
 from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.unit.client.programs import run_python
 from waypost._os import loop_watchdog
-from waypost.testing import _clients
+from waypost.testing import _controller
 from waypost.testing._registry import TemporaryRegistry
 
 pytestmark = pytest.mark.slow
@@ -30,7 +30,7 @@ def client_threads() -> list[threading.Thread]:
 async def test_provider_keeps_its_lease_while_its_loop_is_blocked(
     waypost_registry: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_clients, "RESPONSE_TIMEOUT_S", 30)  # Allow for a busy machine.
+    monkeypatch.setattr(_controller, "RESPONSE_TIMEOUT_S", 30)  # Allow for a busy machine.
     async with (
         waypost.connect(waypost_registry.address, cache_dir=None) as registry,
         registry.register("h1", port=1, ttl=0.5, grace=0),

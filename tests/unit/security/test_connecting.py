@@ -12,7 +12,7 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.core import ClientCore
-from waypost._client.provider import verification
+from waypost._client.provider import session as verification
 from waypost._client.registry import Registry
 from waypost._client.settings.options import connect_options
 from waypost._protocol.access.credentials import ANYONE

@@ -13,7 +13,7 @@ from tests.support.processes import ProviderProcess
 from tests.support.waiting import TIMEOUT_S
 from waypost import ServiceConsumer, ServiceProvider
 from waypost._client.blocking import BlockingRegistration, BlockingRegistry, BlockingService
-from waypost.testing import _clients
+from waypost.testing import _controller
 from waypost.testing._registry import TemporaryRegistry
 
 pytestmark = pytest.mark.slow
@@ -112,7 +112,7 @@ def test_paused_process_expires_only_after_its_whole_lease(
     def advance_while_paused(seconds: float) -> None:
         child.pause()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_clients, "RESPONSE_TIMEOUT_S", 0.1)
+            patch.setattr(_controller, "RESPONSE_TIMEOUT_S", 0.1)
             waypost_registry.clock.advance(seconds)
 
     advance_while_paused(0.9)

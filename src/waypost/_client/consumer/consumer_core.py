@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_policy
 from waypost._client.consumer.live_views import LiveViews
 from waypost._client.consumer.pauses import PauseDetector

@@ -17,11 +17,10 @@ from weakref import WeakSet
 
 import msgspec
 
-from waypost._balance.affinity import AffinityKey
-from waypost._balance.caller_affinity import CallerKey
-from waypost._balance.custom import PolicyFunction
+from waypost._balance.affinity import AffinityKey, CallerKey
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
+from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_keyed
 from waypost._balance.pool import ServicePool
 from waypost._client.consumer.live_view import LiveView

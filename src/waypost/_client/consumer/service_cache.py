@@ -29,7 +29,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._client.consumer.cached_service import CachedService, successor, with_routing_of
-from waypost._client.settings.remembered_names import RememberedNames
+from waypost._client.settings.namespace import RememberedNames
 from waypost._decoding import UNDECODABLE
 from waypost._os.cache_files import open_cache_file, replace_cache_file, temporary_directory
 from waypost._os.safe_logging import SafeLogger

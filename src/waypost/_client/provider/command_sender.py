@@ -29,8 +29,13 @@ from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.retry import Retry
 from waypost._client.link.write_sender import WriteSender, Written
-from waypost._client.provider.desired_instance import DesiredInstance, Due
-from waypost._client.provider.desired_state import DesiredState, NextStep, error_of
+from waypost._client.provider.desired_state import (
+    DesiredInstance,
+    DesiredState,
+    Due,
+    NextStep,
+    error_of,
+)
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import Refused

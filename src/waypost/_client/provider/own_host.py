@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Final, Literal
 
 from waypost._client.link.connection import NodeConnection
-from waypost._client.provider.desired_instance import HOST_TO_FIND
+from waypost._client.provider.desired_state import HOST_TO_FIND
 from waypost._net.host_names import address_family, is_ip_address, server_names
 from waypost._net.ip import is_loopback
 from waypost._os.safe_logging import SafeLogger

@@ -13,8 +13,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.provider.check import Check, complete_checks, validate_checks
-from waypost._client.provider.desired_instance import DesiredInstance, RegistrationState
-from waypost._client.provider.desired_state import renamed
+from waypost._client.provider.desired_state import DesiredInstance, RegistrationState, renamed
 from waypost._client.provider.own_host import random_id
 from waypost._client.provider.session import GOODBYE_S, ClientSession
 from waypost._client.settings.arguments import (

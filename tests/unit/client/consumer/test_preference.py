@@ -18,7 +18,7 @@ from waypost._client.consumer import suspects
 from waypost._client.registry import core_of
 from waypost._protocol.native.commands import SetRouting
 from waypost._protocol.routing.rules import RoutingRule
-from waypost.testing import _clients
+from waypost.testing import _controller
 from waypost.testing._registry import AsyncTemporaryRegistry
 
 pytestmark = pytest.mark.slow
@@ -54,7 +54,7 @@ class Harness:
 
 @pytest.fixture
 async def harness(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[Harness]:
-    monkeypatch.setattr(_clients, "RESPONSE_TIMEOUT_S", 30)
+    monkeypatch.setattr(_controller, "RESPONSE_TIMEOUT_S", 30)
     async with (
         replicas(count=2, dead=1) as servers,
         testing.registry() as registry,

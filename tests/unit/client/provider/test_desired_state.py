@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._client.provider.desired_instance import DesiredInstance, Due
-from waypost._client.provider.desired_state import DesiredState, NextStep
+from waypost._client.provider.desired_state import DesiredInstance, DesiredState, Due, NextStep
 from waypost._protocol.native.commands import (
     Attach,
     Command,

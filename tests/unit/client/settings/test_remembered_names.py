@@ -7,7 +7,7 @@ from msgspec.structs import replace
 import waypost
 from tests.support.nodes import running_server
 from waypost._client.registry import core_of
-from waypost._client.settings.remembered_names import RememberedNames
+from waypost._client.settings.namespace import RememberedNames
 from waypost._protocol.access.connection_string import parse_connection_string
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Replica, Run, Version
-from waypost._balance.split import Split, golden_sequence
+from waypost._balance.routing import Split, golden_sequence
 from waypost._protocol.reports.attempt_keys import PAGE_PART, bucket_for
 from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.statuses import REDIRECT
