@@ -4,12 +4,11 @@ from waypost._net.connection import Connections
 from waypost._net.http.h2_server import Http2Server
 from waypost._net.http.stream import ServerStream
 from waypost._proxy.errors import bad_request
-from waypost._proxy.forward import Forwarder
-from waypost._proxy.outbound.handler import HttpHandler
+from waypost._proxy.forward import Forwarder, Handler
 
 
 class Http2Caller(Http2Server):
-    def __init__(self, open_connections: Connections, handler: HttpHandler) -> None:
+    def __init__(self, open_connections: Connections, handler: Handler) -> None:
         super().__init__(open_connections)
         self._handler = handler
 
