@@ -34,12 +34,11 @@ from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups, NodeSnapshot
 from waypost._compat.agent.session import AgentSession
 from waypost._os.rng import random
 from waypost._protocol.native import agent_wire
-from waypost._server.api.dns.connection import DnsConnection
-from waypost._server.api.dns.datagrams import Address, Datagrams, Send
 from waypost._server.api.dns.forwarder import may_forward_for
 from waypost._server.api.dns.message import RD, Bad, Question, read_query, write_bad
 from waypost._server.api.dns.metrics import DnsMetrics
-from waypost._server.api.dns.reply_rate import ReplyRate
+from waypost._server.api.dns.tcp import DnsConnection
+from waypost._server.api.dns.udp import Address, Datagrams, ReplyRate, Send
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority

@@ -23,7 +23,7 @@ from waypost._os.rng import random
 from waypost._protocol.native import wire
 from waypost._protocol.native.agent_wire import AgentReply
 from waypost._protocol.native.change_counters import counter_of, stamp_of
-from waypost._server.api.dns.answer_copy import decode_copy
+from waypost._server.api.dns.answers import decode_copy
 from waypost._server.api.dns.message import (
     AAAA,
     IN,

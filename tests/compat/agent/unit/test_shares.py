@@ -44,7 +44,8 @@ from waypost._probes.probe import Probes
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, is_live_agent
 from waypost._protocol.native import agent_wire, wire
-from waypost._server.api.dns import datagrams, forwarder
+from waypost._server.api.dns import forwarder
+from waypost._server.api.dns import udp as datagrams
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.http_server import open_connections
 from waypost._server.api.http_server.connection import HttpConnection

@@ -4,7 +4,7 @@ import pytest
 
 from waypost._client.provider.check import Check, complete_checks
 from waypost._protocol.calls.destinations import GrpcPort, WantedPort, destination_of
-from waypost._server.api.prometheus.targets import address_of
+from waypost._server.api.prometheus.app import address_of
 from waypost.model import Instance
 from waypost.simple._urls import url_of
 

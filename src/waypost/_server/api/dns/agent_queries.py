@@ -11,8 +11,7 @@ from collections.abc import Callable
 import msgspec
 
 from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
-from waypost._server.api.dns.answer_copy import AnswerCopy
-from waypost._server.api.dns.answers import ZoneAnswer, digest_of
+from waypost._server.api.dns.answers import AnswerCopy, ZoneAnswer, digest_of
 from waypost._server.api.dns.large_queries import LargeQueries
 from waypost._server.api.dns.message import (
     NOERROR,

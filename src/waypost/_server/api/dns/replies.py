@@ -3,6 +3,11 @@
 An *answer* is the result of a lookup in the zone, with all of its records. A *reply* is the message
 for one query, which has the records that fit, in a random order. A client's *scope* is its
 namespace and its grants, or None if it sees everything.
+
+Record which services DNS clients look up, for the node's diagnostics.
+
+One DNS name can mean several services. For example, "v2.orders.service.waypost" means the service
+"v2.orders", or "orders" with the tag "v2". Each lookup is recorded with all of its services.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -10,10 +15,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._server.api.dns.answers import MANY, DnsRecord, LargeAnswer, ZoneAnswer, digest_of
-from waypost._server.api.dns.cached_reply import CachedReply
-from waypost._server.api.dns.encoding import ID_BYTES, TCP_BYTES_MAX, fit
-from waypost._server.api.dns.lookup_log import LookupLog
+from waypost._server.api.dns.answers import (
+    ID_BYTES,
+    MANY,
+    TCP_BYTES_MAX,
+    DnsRecord,
+    LargeAnswer,
+    ZoneAnswer,
+    digest_of,
+    fit,
+)
 from waypost._server.api.dns.message import (
     AAAA,
     NOERROR,
@@ -28,17 +39,46 @@ from waypost._server.api.dns.message import (
     read_query,
     write_bad,
 )
-from waypost._server.api.dns.reply_cache import STALE_PER_INSTANCE_S, ReplyCache, Stamp
-from waypost._server.api.dns.zone import Zone
-from waypost._server.api.dns.zone_data import ZoneData
+from waypost._server.api.dns.reply_cache import STALE_PER_INSTANCE_S, CachedReply, ReplyCache, Stamp
+from waypost._server.api.dns.zone import Zone, ZoneData
+from waypost._server.registry.auth.needs import NEEDS_MAX
 from waypost._server.registry.namespaces import DnsScope
 from waypost._server.runtime.chunking import Steps
+
+Services = tuple[str, ...]
+"""The services that one DNS name can mean."""
 
 _ALIAS_DATA_AT: Final = 12
 """The offset of the target name in an encoded CNAME record.
 
 The target follows the compressed owner name, the type, the class, the TTL and the data length.
 """
+
+
+class LookupLog:
+    """The lookups that have found a service, and the callback for those that have not."""
+
+    def __init__(
+        self,
+        found: dict[Services, str] | None = None,
+        on_unknown: Callable[[Services], None] = lambda _: None,
+    ) -> None:
+        self.found = {} if found is None else found
+        """The client's namespace for each successful lookup.
+
+        The dict is shared with ``SeenClients``, which empties it now and then, in order to tell
+        operators which grants the DNS clients need.
+        """
+        self.on_unknown = on_unknown
+        """The function to call if a query finds no registered service."""
+
+    def record(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
+        """Record that a client has looked up the services of an answer, unless it is NXDOMAIN."""
+        is_positive = isinstance(answer, LargeAnswer) or not answer.is_negative
+        # The dict deliberately grows to one entry above the limit. That tells its reader that some
+        # lookups may be missing.
+        if is_positive and len(self.found) <= NEEDS_MAX:
+            self.found[answer.services] = "" if scope is None else scope.namespace
 
 
 class Alias(msgspec.Struct, frozen=True, gc=False):

@@ -1,4 +1,7 @@
-"""Handlers for the web console's static files and its diagnostic and admin endpoints."""
+"""Handlers for the web console's static files and its diagnostic and admin endpoints.
+
+The handler of the search route.
+"""
 
 import asyncio
 from datetime import UTC, datetime
@@ -29,11 +32,12 @@ from waypost._server.features.diagnostics.history import NOW_MS
 from waypost._server.features.diagnostics.namespace_status import status_in
 from waypost._server.features.diagnostics.operations import NAMESPACES_MAX
 from waypost._server.features.diagnostics.ranking import ORDERS
+from waypost._server.features.diagnostics.search import search
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import json_array
 from waypost.errors import Invalid
-from waypost.model import Query
+from waypost.model import Query, validate_namespace
 from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
@@ -53,6 +57,27 @@ _LIBRARY_HEADERS: Final = _HEADERS | {
     "cache-control": "max-age=31536000, immutable",  # A library's file name contains its version.
     "vary": "accept-encoding",
 }
+
+
+async def find(call: Call) -> Response:
+    """Return one page of the services, instances and keys that contain a text."""
+    results = await search(
+        call.registry.node,
+        call.features.diagnostics.services,
+        call.query.one("text"),
+        _searched_namespace(call),
+        limit=call.query.number("limit", 50),
+        offset=call.query.number("offset"),
+    )
+    return json_response(results)
+
+
+def _searched_namespace(call: Call) -> str:
+    """Return the namespace of the query: "" for all, or "/" for the names without one."""
+    namespace = call.query.one("namespace")
+    if namespace in ("", "*"):
+        return ""
+    return namespace if namespace == "/" else validate_namespace(namespace)
 
 
 class PastInstances(msgspec.Struct, frozen=True):

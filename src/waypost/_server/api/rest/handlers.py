@@ -19,7 +19,6 @@ from waypost._protocol.overrides import drain_warning
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.validation import read_number
-from waypost._server.api.rest.backup import BackupStream
 from waypost._server.api.rest.bodies import (
     Alive,
     Batch,
@@ -46,9 +45,8 @@ from waypost._server.api.rest.bodies import (
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.check_bodies import CheckBody, CheckReport, ChecksResponse, check_view
 from waypost._server.api.rest.errors import NotReady, problem_of
-from waypost._server.api.rest.exposition import exposition
-from waypost._server.api.rest.metrics import CONTENT_TYPE
-from waypost._server.api.rest.streams import EventStream
+from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition
+from waypost._server.api.rest.streams import BackupStream, EventStream
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.metrics import metric

@@ -17,18 +17,8 @@ from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt
 from waypost._protocol.routing.readiness import READY_PREFIX, ReadyStatus
 from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus
 from waypost._protocol.routing.rules import Split, SplitList
+from waypost._server.api.rest import console_handlers, handlers, keys, login, traefik, traffic
 from waypost._server.api.rest import console_handlers as console
-from waypost._server.api.rest import (
-    handlers,
-    keys,
-    login,
-    reports,
-    rollouts,
-    search,
-    splits,
-    traefik,
-)
-from waypost._server.api.rest.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.api.rest.bodies import (
     Alive,
     Batch,
@@ -50,6 +40,7 @@ from waypost._server.api.rest.check_bodies import CheckBody, CheckReport, Checks
 from waypost._server.api.rest.field_types import SERVICE_SCHEMA
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
+from waypost._server.api.rest.streams import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.catalog.incarnations import INCARNATION_MAX
 from waypost._server.features.diagnostics.dependencies import Graph, SampledCalls
 from waypost._server.features.diagnostics.operations import ClusterReport, ConsensusReport
@@ -177,7 +168,7 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/search",
-        search.find,
+        console_handlers.find,
         "Search the services, instances and keys",
         Access.FILTERED,
         SearchResults,
@@ -394,14 +385,14 @@ _OVERRIDE_OPERATIONS: Final = (
 _ROLLOUT_OPERATIONS: Final = (
     _read(
         "/api/v1/rollouts",
-        rollouts.list_rollouts,
+        traffic.list_rollouts,
         "List the latest rollout of each service",
         Access.FILTERED,
         RolloutList,
     ),
     _read(
         _ROLLOUT,
-        rollouts.get_rollout,
+        traffic.get_rollout,
         "Get the latest rollout of a service",
         Access.RESOLVE,
         RolloutStatus,
@@ -409,25 +400,25 @@ _ROLLOUT_OPERATIONS: Final = (
     Operation(
         method="PUT",
         path=_ROLLOUT,
-        handler=rollouts.start_rollout,
+        handler=traffic.start_rollout,
         summary="Start a rollout",
         access=Access.OPERATE,
-        body=rollouts.RolloutBody,
+        body=traffic.RolloutBody,
         responses={200: RolloutStatus},
     ),
     Operation(
         method="POST",
         path=_ROLLOUT,
-        handler=rollouts.control_rollout,
+        handler=traffic.control_rollout,
         summary="Pause, resume, abort or promote a rollout",
         access=Access.OPERATE,
-        body=rollouts.ActionBody,
+        body=traffic.ActionBody,
         responses={200: RolloutStatus},
     ),
     Operation(
         method="GET",
         path=READY_PREFIX + "{service}",
-        handler=rollouts.get_readiness,
+        handler=traffic.get_readiness,
         summary="Check that an instance is healthy and its version is accepted",
         access=Access.RESOLVE,
         description="Pass one or both parameters. Until the instance is ready, the status is 503 "
@@ -662,22 +653,22 @@ _CHECK_OPERATIONS: Final = (
 )
 _SPLIT_OPERATIONS: Final = (
     _read(
-        "/api/v1/splits", splits.list_splits, "List the traffic splits", Access.FILTERED, SplitList
+        "/api/v1/splits", traffic.list_splits, "List the traffic splits", Access.FILTERED, SplitList
     ),
-    _read(_SPLIT, splits.get_split, "Get the traffic split of a service", Access.RESOLVE, Split),
+    _read(_SPLIT, traffic.get_split, "Get the traffic split of a service", Access.RESOLVE, Split),
     Operation(
         method="PUT",
         path=_SPLIT,
-        handler=splits.put_split,
+        handler=traffic.put_split,
         summary="Split the traffic of a service between its versions",
         access=Access.OPERATE,
-        body=splits.SplitBody,
+        body=traffic.SplitBody,
         responses={200: Done},
     ),
     Operation(
         method="DELETE",
         path=_SPLIT,
-        handler=splits.remove_split,
+        handler=traffic.remove_split,
         summary="Remove the traffic split of a service",
         access=Access.OPERATE,
         responses={200: Done},
@@ -702,7 +693,7 @@ _GATEWAY_OPERATIONS: Final = (
     Operation(
         method="POST",
         path="/api/v1/reports",
-        handler=reports.report_attempts,
+        handler=traffic.report_attempts,
         summary="Report the requests that a gateway or another program has sent",
         access=Access.CALL,
         description=(

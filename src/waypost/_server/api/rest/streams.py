@@ -11,6 +11,11 @@ automatically, receives only the changes that it missed.
 An instance's *role* is its part in routing, such as "serving", and can depend on the other
 instances. For example, a fallback instance starts to serve when the last preferred instance is
 removed. A batch of changes is therefore followed by an event for each such *reassigned* instance.
+
+Stream a snapshot of the registry as an HTTP response.
+
+The snapshot reflects a single revision, however slowly the client reads, and streaming stops if the
+client disconnects. The file ends with a SHA-256 checksum, so truncated downloads are detected.
 """
 
 import asyncio
@@ -28,9 +33,12 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.role_index import RoleIndex, ServiceRoles
 from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.registry.views.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
+from waypost._server.registry.writes.admission import Backups
 from waypost._server.runtime.chunking import CHUNK_BYTES, batches, pause
 from waypost.errors import Denied, Overloaded
 from waypost.model import Change, Revision, Role, ServiceName
+
+CONTENT_TYPE: Final = "application/vnd.waypost.snapshot"
 
 log = logging.getLogger("waypost.api.http")
 
@@ -51,6 +59,39 @@ restarts.
 
 _Roles = Mapping[ServiceName, ServiceRoles]
 _encode = msgspec.json.Encoder().encode
+
+
+class BackupStream:
+    """A response that streams one snapshot."""
+
+    status_code: int = 200
+
+    def __init__(self, backups: Backups, revision: int, chunks: Iterator[bytes]) -> None:
+        self._backups = backups
+        self._revision = revision
+        self._chunks = chunks
+
+    async def send(self, request: Request) -> None:
+        """Send the snapshot, stopping early if the client disconnects."""
+        self._backups.open += 1
+        try:
+            await run_until_disconnect(self._write(request), request)
+        finally:
+            self._backups.open -= 1
+            self._chunks = iter(())  # Dropping the iterator releases the catalog snapshot.
+
+    async def _write(self, request: Request) -> None:
+        headers = [
+            (b"content-type", CONTENT_TYPE.encode()),
+            (b"cache-control", b"no-store"),
+            (b"waypost-revision", str(self._revision).encode()),
+        ]
+        request.start_response(self.status_code, headers)
+
+        for chunk in self._chunks:
+            await request.write(chunk)
+            await asyncio.sleep(0)  # Yield to the event loop between chunks.
+        request.end_response()
 
 
 class EventStreams:

@@ -10,7 +10,7 @@ from tests.unit.server.api.tokens import enforce
 from waypost._protocol.access.credentials import DNS
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._server.api.dns import dotted_names
+from waypost._server.api.dns import catalog_view
 
 SERVICES = [
     f"{name}{namespace}{site}"
@@ -81,9 +81,9 @@ async def test_hidden_service_changes_no_answer() -> None:
 
 def test_large_index_lags_briefly_and_then_reports_it(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(dotted_names, "time", clock)
+    monkeypatch.setattr(catalog_view, "time", clock)
     names = [f"s{number}" for number in range(1_000)]
-    index = dotted_names.DottedNames(lambda: names, lambda: len(names))
+    index = catalog_view.DottedNames(lambda: names, lambda: len(names))
     assert list(index.below("pay")) == []
 
     names.append("eu.pay")

@@ -12,7 +12,7 @@ from waypost._protocol.access.credentials import DNS
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
 from waypost._protocol.versions import V1, V2
-from waypost._server.api.dns import refused_queries, server
+from waypost._server.api.dns import server
 from waypost.errors import Rejected
 
 REMOTE = "127.0.0.2"
@@ -82,7 +82,7 @@ async def test_refusals_share_one_problem_that_ends(monkeypatch: pytest.MonkeyPa
 
         grants = " ".join(f"--resolve staging/{name}" for name in "cdefg")
         assert advice(dns) == [f"waypost allow dns --add {grants}"]
-        monkeypatch.setattr(refused_queries, "REPORTED_NS", 0)
+        monkeypatch.setattr(server, "REPORTED_NS", 0)
         assert advice(dns) == []
 
 

@@ -13,7 +13,7 @@ from tests.unit.server.api.tokens import enforce
 from waypost._protocol.access.credentials import DNS
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._server.api.dns import alias_targets, zone
+from waypost._server.api.dns import upstream, zone
 from waypost._server.api.dns.forwarder import may_forward_for
 
 
@@ -81,7 +81,7 @@ async def test_own_host_name_gets_no_loopback_address(monkeypatch: pytest.Monkey
 async def test_hung_resolver_gets_one_lookup_and_delays_no_other_query(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(alias_targets, "WAIT_S", 0.05)
+    monkeypatch.setattr(upstream, "WAIT_S", 0.05)
     resolver.may_answer.clear()
     async with running_dns() as dns:
         await dns.register("db", "a", "db.test")

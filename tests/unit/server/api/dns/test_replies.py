@@ -8,9 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.dns_fakes import DnsApi, answer_texts, code, instance, with_instances
-from waypost._server.api.dns import cached_reply, reply_cache
-from waypost._server.api.dns.answers import DnsRecord
-from waypost._server.api.dns.record_order import put_in_order
+from waypost._server.api.dns import reply_cache
+from waypost._server.api.dns.answers import DnsRecord, put_in_order
 
 pytestmark = pytest.mark.slow
 
@@ -158,7 +157,7 @@ def test_consecutive_replies_differ_in_order() -> None:
 
 
 def test_only_large_services_serve_briefly_stale_replies() -> None:
-    many = cached_reply.MANY + 1
+    many = reply_cache.MANY + 1
     api = with_instances(many)
     api.query("web.service.waypost", over_tcp=True)
 

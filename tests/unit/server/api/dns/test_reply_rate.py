@@ -13,7 +13,7 @@ from tests.support.dns_client import DnsClient, running_dns
 from tests.support.dns_fakes import with_instances
 from tests.support.waiting import TIMEOUT_S
 from waypost._server.api.dns.message import PAYLOAD_MAX, write_truncated
-from waypost._server.api.dns.reply_rate import BURST_S, BYTES_PER_S, NETWORKS_MAX, ReplyRate
+from waypost._server.api.dns.udp import BURST_S, BYTES_PER_S, NETWORKS_MAX, ReplyRate
 
 QUERY = bytes(DNSRecord.question("web.service.waypost", "SRV").pack())
 
@@ -116,7 +116,7 @@ async def test_remote_client_over_the_limit_gets_truncated_replies(
     is_wildcard: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A busy machine cannot send queries fast enough to reach the real limit.
-    monkeypatch.setattr("waypost._server.api.dns.reply_rate.BYTES_PER_S", 1_000)
+    monkeypatch.setattr("waypost._server.api.dns.udp.BYTES_PER_S", 1_000)
     host_address = own_address()
 
     async with running_dns(host="0.0.0.0" if is_wildcard else host_address) as dns:

@@ -19,13 +19,12 @@ from tests.support.dns_fakes import answer_texts, code
 from tests.support.nodes import running_server
 from tests.support.ports import free_port
 from waypost._protocol.health_checks import NodeEntry
-from waypost._server.api.dns import connection
-from waypost._server.api.dns.connection import DnsConnection
-from waypost._server.api.dns.datagrams import Datagrams
+from waypost._server.api.dns import tcp
 from waypost._server.api.dns.forwarder import read_records, write_question
 from waypost._server.api.dns.metrics import DnsMetrics
-from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.api.dns.tcp import DnsConnection
+from waypost._server.api.dns.udp import Datagrams, ReplyRate
 from waypost._server.api.http_server.hosts import main_address_of_this_machine
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
@@ -92,7 +91,7 @@ async def test_fragmented_pipelined_queries_are_answered_in_order() -> None:
 async def test_malformed_or_idle_connection_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(connection, "IDLE_S", 0.1)
+    monkeypatch.setattr(tcp, "IDLE_S", 0.1)
 
     async with running_dns() as dns:
         for data in (b"\x00\x01x", b"", b"\x00\x40half"):
@@ -104,7 +103,7 @@ async def test_malformed_or_idle_connection_is_closed(
 
 
 async def test_connection_over_the_limit_closes_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(tcp, "CONNECTIONS_MAX", 2)
 
     async with running_dns() as dns:
         await dns.register("web", "a", "10.0.0.1")
@@ -124,7 +123,7 @@ async def test_connection_over_the_limit_closes_the_oldest(monkeypatch: pytest.M
 
 
 async def test_one_network_cannot_take_all_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(tcp, "CONNECTIONS_MAX", 2)
     query = frame(bytes(DNSRecord.question("web.service.waypost").pack()))
 
     async with running_dns() as dns, contextlib.AsyncExitStack() as stack:

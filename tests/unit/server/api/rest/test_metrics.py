@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 
 from tests.unit.server.api.exposition import parse_metrics
 from tests.unit.server.api.rest.harness import RestHarness, path_of
-from waypost._server.api.rest.exposition import exposition
-from waypost._server.api.rest.metrics import BUCKETS_S, HttpMetrics
+from waypost._server.api.rest.metrics import BUCKETS_S, HttpMetrics, exposition
 from waypost._server.registry.metrics import Metric
 
 

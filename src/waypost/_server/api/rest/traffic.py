@@ -1,19 +1,51 @@
-"""Handlers for the rollout of a service."""
+"""Handlers for the traffic splits of services.
+
+Handlers for the rollout of a service.
+
+The handler for the traffic reports of gateways and of programs in other languages.
+"""
 
 from typing import Annotated, Literal
 
 import msgspec
 
+from waypost._protocol.reports.attempts import AttemptReport
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutRequest, omitted_fields
+from waypost._protocol.routing.rules import split_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.validation import read_body
+from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady
 from waypost._server.api.rest.field_types import Text
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
+
+
+class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The percentage of calls for each version. The percentages must add up to 100."""
+
+    shares: dict[str, float]
+    """The percentages by version, such as ``{"2.14": 95, "2.15": 5}``."""
+
+
+async def list_splits(call: Call) -> Response:
+    return json_response(await call.features.routing.listed())
+
+
+async def get_split(call: Call) -> Response:
+    return json_response(split_of(call.service, call.features.routing.followed(call.service)))
+
+
+async def put_split(call: Call, body: SplitBody) -> Response:
+    revision = await call.features.routing.set_split(call.service, body.shares)
+    return json_response(Done(revision))
+
+
+async def remove_split(call: Call) -> Response:
+    return json_response(Done(await call.features.routing.clear(call.service)))
 
 
 class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -69,3 +101,7 @@ async def get_readiness(call: Call) -> Response:
 
 async def _respond(call: Call, request: RolloutRequest) -> Response:
     return json_response(await call.features.rollouts.handle(request, call.sender))
+
+
+async def report_attempts(call: Call, body: AttemptReport) -> Response:
+    return json_response(await call.features.attempts.accept(body, call.request.namespace))
