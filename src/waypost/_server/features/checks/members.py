@@ -3,9 +3,8 @@
 from collections.abc import Sequence
 from typing import Final
 
-from waypost._protocol.health_checks import NodeName
+from waypost._protocol.health_checks import Check, CheckKey, NodeName
 from waypost._server.features.checks.assignment import required_node
-from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
 
 CONTACT_TIMEOUT_NS: Final = 2_000_000_000
@@ -53,12 +52,13 @@ class Members:
             or now_ns - node.peers.last_contact_ns(name) < CONTACT_TIMEOUT_NS
         )
 
-    def preferred_for(self, entry: RosterEntry, candidates: Sequence[NodeName]) -> NodeName:
+    def preferred_for(
+        self, key: CheckKey, check: Check, candidates: Sequence[NodeName]
+    ) -> NodeName:
         """Return the node on which a check belongs, or "" if any node may run it.
 
         A script check always belongs on the node in ``Check.runs_on``. A check of a loopback
         address belongs on the node on the target's machine, if that is one of ``candidates``.
         """
-        check = entry.state.check
-        machine = required_node(self._node.catalog, entry.key, check)
+        machine = required_node(self._node.catalog, key, check)
         return machine if check.runs_on or machine in candidates else ""

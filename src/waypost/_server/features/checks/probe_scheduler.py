@@ -225,7 +225,7 @@ class ProbeScheduler:
         """Run one probe from ``member``, and process its result."""
         ACCOUNT.set(entry.account)
         check = entry.state.check
-        home_node = self._members.preferred_for(entry, self._members.all)
+        home_node = self._members.preferred_for(entry.key, check, self._members.all)
         result = await self._prober.probe(entry, member, home_node)
 
         self.probed += 1

@@ -194,7 +194,7 @@ class CheckRunner:
         # instance whose address another member could probe.
         _, _, checked_node, _ = entry.key
         candidates = self._members.all if checked_node else self._members.living
-        preferred = self._members.preferred_for(entry, candidates)
+        preferred = self._members.preferred_for(entry.key, entry.state.check, candidates)
         # A check that is tied to no member, as one of a remote address is, goes to any living one.
         owner = preferred or owner_of(entry.seed, self._members.living)
         is_mine = owner == self._node.name

@@ -23,7 +23,7 @@ _FAULTY_SLOWDOWN: Final = 4.1
 """The lowest slowdown that can prove a fault."""
 _STANDARD_ERRORS_MIN: Final = 4.25
 """The distance from ``_NORMAL_SLOWDOWN`` that a proof needs. It allows for repeated testing."""
-_CALLS_MIN: Final = 10
+_COLD_CALLS_MIN: Final = 10
 """The number of calls from which their variance is a usable estimate."""
 _LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
 """The logarithm of the ratio between the latencies of two adjacent histogram buckets."""
@@ -81,7 +81,7 @@ def cold_strength_of(reporters: Sequence[ColdCalls], intervals_min: int) -> floa
     at least ``intervals_min`` report intervals, so that one pause of an instance is not enough.
     """
     calls = sum(reporter.calls for reporter in reporters)
-    if calls < _CALLS_MIN:
+    if calls < _COLD_CALLS_MIN:
         return 0.0
 
     mean = sum(reporter.log_sum for reporter in reporters) / calls
