@@ -21,7 +21,7 @@ from waypost import Balancer
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import CallRouter, router_of
-from waypost._calls.loops import AsyncCall
+from waypost._calls.call import AsyncCall
 from waypost._calls.route import Route
 from waypost._client.consumer.service import LiveService
 from waypost._client.core import ClientCore

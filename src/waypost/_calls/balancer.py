@@ -10,7 +10,7 @@ from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._calls.request import KeyFunction
 from waypost._calls.route import Route
-from waypost._calls.service_names import ServiceNames
+from waypost._calls.router import ServiceNames
 from waypost._calls.settings import EffectiveSettings
 from waypost._client.consumer.consumer_core import ConsumerCore, open_consumer
 from waypost._client.consumer.service import LiveService

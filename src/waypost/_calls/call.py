@@ -14,34 +14,58 @@ The result of an attempt is described in three ways, each for another reader:
 
 This code runs between network waits, when CPU caches are cold and each function call costs about a
 microsecond. A successful first attempt therefore avoids function calls where it can.
+
+The result that the caller gets if its call fails, and the notes that explain an error.
+
+The blocking and the async loop, which carry out the steps of a call and decide nothing.
+
+There are three kinds of step:
+
+- A ``TrackedEndpoint`` is the instance for the next attempt.
+- A ``Wait`` is a pause, after which the call decides again.
+- A ``Return`` ends the call, and ``result`` returns its latest response or raises its error.
+
+The loops catch every exception of an attempt, so that the attempt is always ended. After a
+cancellation or a ``KeyboardInterrupt``, the next step is a ``Return``, which raises it again.
 """
 
+import time
+from abc import abstractmethod
 from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import RATE_LIMITS, Outcome, outcome_of_status
 from waypost._balance.pool import FAST_CALL_S
 from waypost._balance.retries import (
+    EARLIER_WAIT,
     SHORTEST_S,
     UNSENT_KINDS,
     CallState,
     Failure,
     FailureKind,
     Return,
+    Wait,
 )
-from waypost._calls import access_log, refusals
-from waypost._calls.adapter import CallAdapter
+from waypost._calls import access_log, adapter
+from waypost._calls.adapter import TIMER_ACCURACY, CallAdapter
 from waypost._calls.balancer import CallRouter
 from waypost._calls.failover import Failover, Step
-from waypost._calls.kept_result import KeptResult, note_on_giving_up
 from waypost._calls.open_body import OpenBody
-from waypost._calls.recorder import ENDED_BY_CALLER, CallRecorder
-from waypost._calls.report import CallReport, collected, log, observers
+from waypost._calls.report import (
+    ENDED_BY_CALLER,
+    CallRecorder,
+    CallReport,
+    collected,
+    log,
+    observers,
+)
 from waypost._calls.route import Route
+from waypost._calls.settings import EffectiveSettings
 from waypost._client.consumer.service import StartedCall
+from waypost._net.host_port import join_host_port
 from waypost._os.safe_logging import report_fault
 from waypost._protocol.access.mutual_tls import CHECK_CLOCKS, has_mutual_tls
 from waypost._protocol.calls.call_target import MISDIRECTED
@@ -51,6 +75,8 @@ from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import InstanceId
 
+_R = TypeVar("_R")
+
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
 CONNECT_S: Final = 2.0
@@ -58,7 +84,77 @@ CONNECT_S: Final = 2.0
 _CONNECT_S_MIN: Final = 0.5
 """The lower limit for that timeout in a short call. It allows a TLS handshake between regions."""
 _ENDED_BY_CALLER: Final = Return(ENDED_BY_CALLER)
-_R = TypeVar("_R")
+
+
+class KeptResult(Generic[_R]):
+    """The response or the error that the caller gets if no further attempt of its call succeeds.
+
+    Attributes:
+        value: The response or the error, or None before the first failure and after the call.
+        is_response: Whether the latest failed attempt that was kept has got a response from its
+            instance. With gRPC, an exception carries that response.
+    """
+
+    def __init__(self) -> None:
+        self.value: _R | BaseException | None = None
+        self.is_response = False
+
+    def keep_response(self, response: _R) -> None:
+        """Keep a response with a failing status, such as 503."""
+        self.value = response
+        self.is_response = True
+
+    def keep_failure(
+        self, error: Exception, kind: FailureKind, started: StartedCall, tried: tuple[str, ...]
+    ) -> None:
+        """Keep the error of an attempt, with a note on the instances that the call has tried."""
+        # A 429 with its ``Retry-After`` is more useful than the refused connection of its retry.
+        if self.is_response and kind in UNSENT_KINDS:
+            return
+
+        self.value = error
+        self.is_response = kind == "status"
+        instance = started.instance
+        error.add_note(
+            f"Waypost tried these instances of {started.service.name}: "
+            f"{', '.join(dict.fromkeys(tried))}. This error is from the attempt at "
+            f"{join_host_port(instance.host, instance.port)}."
+        )
+
+
+def note_on_giving_up(
+    step: Return,
+    settings: EffectiveSettings,
+    state: CallState,
+    *,
+    elapsed_s: float,
+    has_had_instance: bool,
+) -> str:
+    """Explain why a call makes no further attempt.
+
+    The note names the settings that have played a part, because the caller's own code does not
+    show them.
+
+    Args:
+        step: The decision to give up.
+        settings: The call's settings.
+        state: The call's failures and waits.
+        elapsed_s: The time since the call began.
+        has_had_instance: Whether the service is known to have had an instance.
+    """
+    applied: list[str] = []
+    if any(failure.kind == "attempt_timeout" for failure in state.failures):
+        applied.append("attempt_timeout")
+    if elapsed_s >= TIMER_ACCURACY * settings.deadline_s:
+        applied.append("deadline")
+    if state.waited_s > 0 or step is EARLIER_WAIT:
+        applied.append("wait")
+
+    sentences = [f"Waypost made no further attempt, because {step.why}."]
+    sentences += [f"The setting {name} is {settings.values[name]:g} s." for name in applied]
+    if not has_had_instance and not state.waited_s:
+        sentences.append("To wait for a service's first instance, set wait in its call settings.")
+    return " ".join(sentences)
 
 
 class BalancedCall(CallAdapter[_R]):
@@ -418,7 +514,7 @@ class BalancedCall(CallAdapter[_R]):
         outcome: Outcome = "success"
         if code >= 400:
             outcome = outcome_of_status(code)
-            if code == MISDIRECTED and refusals.is_from_other_service(started.instance, response):
+            if code == MISDIRECTED and adapter.is_from_other_service(started.instance, response):
                 return self._after_misdirected(started, response)
             if outcome not in FINAL_OUTCOMES:
                 return self._after_failure_code(started, response, code, outcome)
@@ -460,7 +556,7 @@ class BalancedCall(CallAdapter[_R]):
             return self._after_failure_code(started, response, MISDIRECTED, "failed_after_sending")
 
         # No application has seen the request, so this is like a failed connection.
-        error = self.no_instance(refusals.why_misdirected(started.instance))
+        error = self.no_instance(adapter.why_misdirected(started.instance))
         return self.after_failure(started, error, "failed_before_sending", "unsent")
 
     def _after_failure_code(
@@ -505,7 +601,7 @@ class BalancedCall(CallAdapter[_R]):
             self.kept_result.value = error
             return _ENDED_BY_CALLER
 
-        if has_mutual_tls(started.instance) and refusals.is_refused_certificate(error):
+        if has_mutual_tls(started.instance) and adapter.is_refused_certificate(error):
             return self._after_refused_certificate(started, error)
 
         outcome = self.classify(error)
@@ -580,3 +676,87 @@ def shorter(timeout_s: float | None, limit_s: float) -> float | None:
 def timeout_of_call(connect_s: float | None, read_s: float | None) -> float:
     """Return the caller's own timeout, for a library that only has a timeout for each phase."""
     return inf if read_s is None else max(read_s, connect_s or 0)
+
+
+class SyncCall(BalancedCall[_R]):
+    """A call through a blocking client library."""
+
+    @abstractmethod
+    def send(self, endpoint: TrackedEndpoint) -> _R:
+        """Send the request to one instance, within ``limit_s`` and ``connect_s``."""
+
+    def discard(self, response: _R) -> None:
+        """Close a response that the caller will not get."""
+
+    def run(self) -> _R:
+        try:
+            step = self.first()
+            while not isinstance(step, Return):
+                if isinstance(step, Wait):
+                    self.pause(step)
+                    step = self.next_step()
+                    continue
+
+                started = self.begin(step)
+                try:
+                    response = self.send(step)
+                except BaseException as error:  # noqa: BLE001
+                    step = self.after_error(started, error)
+                    continue
+
+                following = self.after_response(started, response)
+                if following is None:
+                    return response
+                if self.has_open_body(response):
+                    self.discard(response)
+                step = following
+
+            return self.result()
+        finally:
+            if self.needs_finish:
+                self.finish()
+
+    def pause(self, wait: Wait) -> None:
+        if wait.subject == "registry":
+            self.route.service.freshness.catch_up_blocking(wait.seconds)
+        else:
+            time.sleep(wait.seconds)
+
+
+class AsyncCall(BalancedCall[_R]):
+    """A call through a client library for asyncio or Trio."""
+
+    @abstractmethod
+    async def send(self, endpoint: TrackedEndpoint) -> _R:
+        """Send the request to one instance, within ``limit_s`` and ``connect_s``."""
+
+    async def discard(self, response: _R) -> None:
+        """Close a response that the caller will not get."""
+
+    async def run(self) -> _R:
+        try:
+            step = self.first()
+            while not isinstance(step, Return):
+                if isinstance(step, Wait):
+                    await self.route.pause(step)
+                    step = self.next_step()
+                    continue
+
+                started = self.begin(step)
+                try:
+                    response = await self.send(step)
+                except BaseException as error:  # noqa: BLE001
+                    step = self.after_error(started, error)
+                    continue
+
+                following = self.after_response(started, response)
+                if following is None:
+                    return response
+                if self.has_open_body(response):
+                    await self.discard(response)
+                step = following
+
+            return self.result()
+        finally:
+            if self.needs_finish:
+                self.finish()

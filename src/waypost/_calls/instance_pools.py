@@ -20,8 +20,12 @@ A pool is closed for one of these reasons, but never while it has a call in flig
 
 Reasons 2 to 4 leave each service at least ``POOLS_MIN`` pools. A client closes only its own pools,
 and only during its calls, because the pools may belong to an event loop.
+
+Divides a process's limit on pooled connections between its HTTP and gRPC clients.
 """
 
+import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Sequence
@@ -29,12 +33,18 @@ from time import monotonic
 from typing import Final, Generic, TypeVar
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls.connection_budget import ConnectionBudget
 from waypost._calls.mutual_tls import secured
 from waypost._client.consumer.service import LiveService
 from waypost._os.rng import random
 from waypost._protocol.calls.destinations import Destination, WantedPort, destination_of
 from waypost.model import Instance
+
+_GUARANTEED_FRACTION: Final = 0.25
+"""Each client may keep this fraction of ``limit / clients``, even if the others use up the limit.
+
+With a limit of 512 connections and 8 clients, for example, each may keep 16. An idle client never
+closes connections, so the guarantee can push the process over its limit. It is therefore small.
+"""
 
 SWEEP_S: Final = 1.0
 """The minimum time between scans for unused connection pools.
@@ -56,6 +66,35 @@ That limit is larger than a working set, so the pools of its instances stay open
 """
 _CONNECTIONS_MAX: Final = 10
 """The most connections that a pool is assumed to keep, which is the default of requests."""
+
+
+def connections_max() -> int:
+    """Return the limit for all clients of the process, which is half of its open-file limit."""
+    files = -1 if sys.platform == "win32" else os.sysconf("SC_OPEN_MAX")
+    return files // 2 if files > 0 else sys.maxsize
+
+
+class ConnectionBudget:
+    """The number of connections that each client has. Threads share it without a lock."""
+
+    def __init__(self) -> None:
+        self._connections_by_client: dict[int, int] = {}
+
+    def record(self, client_id: int, connections: int) -> None:
+        self._connections_by_client[client_id] = connections
+
+    def remove(self, client_id: int) -> None:
+        self._connections_by_client.pop(client_id, None)
+
+    def allowance(self, own_connections: int) -> float:
+        """Return how many connections a client may keep. It must first ``record`` its own."""
+        limit = connections_max()
+        counts = self._connections_by_client.copy().values()  # Other threads may change the dict.
+        used_by_others = sum(counts) - own_connections
+        guaranteed = _GUARANTEED_FRACTION * limit / len(counts)
+        return max(limit - used_by_others, guaranteed)
+
+
 _process_budget: Final = ConnectionBudget()
 _P = TypeVar("_P")
 _Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]

@@ -14,7 +14,7 @@ from waypost._balance.budget import RetryBudget
 from waypost._balance.outcome import Outcome
 from waypost._balance.retries import Wait
 from waypost._calls import any_loop
-from waypost._calls.tls import TlsPicker
+from waypost._calls.redirects import TlsPicker
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._os.client_thread import client_loop_of
 from waypost.errors import WaypostError

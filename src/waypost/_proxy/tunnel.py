@@ -4,8 +4,7 @@ A tunnel copies bytes between the calling program (``client``) and an instance (
 ``open_body`` is the balancer's record of the call, which stays open until the tunnel ends it.
 """
 
-from waypost._calls.open_body import OpenBody
-from waypost._calls.open_websocket import OpenWebSocket
+from waypost._calls.open_body import OpenBody, OpenWebSocket
 from waypost._net.tunnel import Tunnel, TunnelEnd
 from waypost._protocol.reports.statuses import RESET
 

@@ -35,7 +35,7 @@ def is_service(host: str | None) -> bool:
     if not name.endswith(".waypost"):
         return False
 
-    from waypost._calls.service_names import candidates_of
+    from waypost._calls.router import candidates_of
 
     return bool(candidates_of(name))
 

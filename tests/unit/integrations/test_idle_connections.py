@@ -13,7 +13,7 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import EVERY_CHANNEL, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._calls import connection_budget, instance_pools, reuse
+from waypost._calls import instance_pools, reuse
 from waypost._calls.balancer import router_of
 from waypost._calls.instance_pools import POOLS_BASE, POOLS_MIN, InstancePools
 
@@ -29,8 +29,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     now_s = [0.0]
     monkeypatch.setattr(instance_pools, "monotonic", lambda: now_s[0])
     monkeypatch.setattr(instance_pools, "random", Random(0).random)
-    monkeypatch.setattr(instance_pools, "_process_budget", connection_budget.ConnectionBudget())
-    monkeypatch.setattr(connection_budget, "connections_max", lambda: 512)
+    monkeypatch.setattr(instance_pools, "_process_budget", instance_pools.ConnectionBudget())
+    monkeypatch.setattr(instance_pools, "connections_max", lambda: 512)
     return now_s
 
 

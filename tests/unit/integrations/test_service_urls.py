@@ -5,7 +5,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
-from waypost._calls import service_names
+from waypost._calls import router
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,7 @@ async def test_urls_with_ports_reach_the_service(name: str) -> None:
 async def test_redirect_with_the_port_of_an_instance_is_followed(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_names, "resolves_in_dns", lambda _: False)
+    monkeypatch.setattr(router, "resolves_in_dns", lambda _: False)
     async with replicas() as servers, caller(name, servers.balancer()) as call:
         servers.faults.append(f"http://orders:{servers.ports[0]}/next/")
 
@@ -54,7 +54,7 @@ def test_ports_do_not_hijack_real_hosts(
     is_service: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(service_names, "resolves_in_dns", lambda host: host == "db")
+    monkeypatch.setattr(router, "resolves_in_dns", lambda host: host == "db")
     balancer = waypost.Balancer("static:search=127.0.0.1:9200,db=127.0.0.1:8080", services=services)
 
     for _ in range(2):  # The second result is cached.

@@ -16,8 +16,8 @@ from math import inf
 from typing import Final, Literal
 
 from waypost._balance.endpoint import TrackedEndpoint
+from waypost._calls.call import AsyncCall
 from waypost._calls.failover import Step
-from waypost._calls.loops import AsyncCall
 from waypost._calls.mutual_tls import secured
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems

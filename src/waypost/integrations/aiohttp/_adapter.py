@@ -24,12 +24,11 @@ from waypost._calls.balancer import (
     CallRouter,
     router_of,
 )
-from waypost._calls.loops import AsyncCall
-from waypost._calls.open_body import OpenBody
-from waypost._calls.open_websocket import is_websocket
+from waypost._calls.call import AsyncCall
+from waypost._calls.open_body import OpenBody, is_websocket
+from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
-from waypost._calls.tls import as_called, with_scheme
 from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS

@@ -20,9 +20,8 @@ from aiohttp import ClientTimeout
 from yarl import URL
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls.call import shorter
+from waypost._calls.call import AsyncCall, shorter
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.loops import AsyncCall
 from waypost._calls.reuse import is_too_old
 from waypost.integrations.aiohttp._connection_groups import (
     ConnectionGroup,

@@ -6,8 +6,7 @@ show the bytes in each direction to ``_socket``, which is the ``OpenWebSocket``.
 
 from typing import Any
 
-from waypost._calls.open_body import OpenBody
-from waypost._calls.open_websocket import OpenWebSocket, SocketProxy
+from waypost._calls.open_body import OpenBody, OpenWebSocket, SocketProxy
 
 
 class _Transport(SocketProxy):

@@ -16,7 +16,7 @@ from grpc.aio import AioRpcError, Metadata
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import Wait
-from waypost._calls.loops import AsyncCall
+from waypost._calls.call import AsyncCall
 from waypost.integrations.grpc._call import GrpcCall
 from waypost.integrations.grpc._internals import CONNECTING
 from waypost.integrations.grpc._streams import StreamOrFuture

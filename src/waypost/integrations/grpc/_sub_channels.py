@@ -18,7 +18,7 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.call import CONNECT_S, BalancedCall
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.service_names import LITERAL, SUFFIX, candidates_of
+from waypost._calls.router import LITERAL, SUFFIX, candidates_of
 from waypost._client.consumer.service import LiveService
 from waypost._net.host_port import join_host_port
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of

@@ -18,7 +18,7 @@ import grpc
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
-from waypost._calls.loops import SyncCall
+from waypost._calls.call import SyncCall
 from waypost._os.safe_logging import never_raises
 from waypost.integrations.grpc._call import GrpcCall
 from waypost.integrations.grpc._internals import fails_to_connect, layers_of, replace_inner

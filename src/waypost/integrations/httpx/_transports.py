@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.tls import with_scheme
+from waypost._calls.redirects import with_scheme
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.httpx._call import AsyncHttpxCall, SyncHttpxCall, TransportState
 from waypost.integrations.httpx._connections import InstanceTransport

@@ -7,7 +7,7 @@ classes wrap that stream (``_target``) and report its data and its end to an ``O
 
 from typing import Any
 
-from waypost._calls.open_websocket import SocketProxy
+from waypost._calls.open_body import SocketProxy
 
 
 class _HttpcoreStream(SocketProxy):

@@ -11,8 +11,7 @@ from urllib3.connection import HTTPConnection
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import CallRouter
-from waypost._calls.call import shorter, timeout_of_call
-from waypost._calls.loops import SyncCall
+from waypost._calls.call import SyncCall, shorter, timeout_of_call
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route

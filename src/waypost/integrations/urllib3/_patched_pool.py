@@ -23,7 +23,7 @@ from urllib3.util.request import set_file_position
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.request import text_of
-from waypost._calls.service_names import host_header
+from waypost._calls.router import host_header
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations._client_patches import POOLS
 from waypost.integrations.urllib3._instance_connection import InstanceConnection

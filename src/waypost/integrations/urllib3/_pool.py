@@ -10,9 +10,9 @@ from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
+from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.route import Route
-from waypost._calls.service_names import host_header
-from waypost._calls.tls import as_called, with_scheme
+from waypost._calls.router import host_header
 from waypost.integrations.urllib3._call import Urllib3Call
 from waypost.integrations.urllib3._retry import run_with_retry
 
