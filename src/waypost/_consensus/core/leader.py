@@ -15,16 +15,47 @@ round, and returns the timestamp of the follower's latest ack (``echo``) as a po
 
 Raft and Multi-Paxos share this code. A new ``Leader`` is created for each ballot (term), so no
 state carries over from an earlier leadership.
+
+The leader's view of one peer's replication progress.
+
+There are three states, as in the ``tracker`` package of etcd-io/raft. While *probing*, the leader
+sends one append at a time until it finds the last common entry. While *streaming*, it pipelines
+appends up to the window size. In the *snapshot* state, it waits for an out-of-band snapshot
+transfer.
+
+The peer is in the snapshot state while ``snapshot_index`` is nonzero. Otherwise, ``is_probing``
+selects between the other two states.
+
+``match < next`` always holds. ``match`` never decreases unless the peer reports data loss.
+
+Transfer leadership to another member, on request or because the leader's disk has a problem.
+
+The leader chooses a *target* and rejects new proposals, so that the target can catch up. Once the
+target has the whole log, a ``Handoff`` message tells it to start an election immediately. The
+leader abandons a transfer that has not succeeded within the election timeout.
+
+See Ongaro's Raft thesis, section 3.10.
 """
 
-from waypost._consensus.core.contract import RequestId
+from collections import deque
+
+from waypost._consensus.core.contract import FOREVER, RequestId
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
-from waypost._consensus.core.member_state import MemberState
-from waypost._consensus.core.messages import Ack, Append, LogHello, LogHelloAck, ReadAt
-from waypost._consensus.core.progress import Progress
-from waypost._consensus.core.quorum import reached
+from waypost._consensus.core.member_state import MemberState, reached
+from waypost._consensus.core.messages import Ack, Append, Handoff, LogHello, LogHelloAck, ReadAt
 from waypost._consensus.core.reads import ReadRounds
-from waypost._consensus.core.transfer import LeadershipTransfer
+
+_FULL_DISK_RETRY = 20
+"""How often a leader with a full disk tries to hand over, as a multiple of the election timeout.
+
+Proposals are rejected during each attempt, so attempts are rare.
+"""
+_FASTER_DISK = 4
+"""How many times faster a peer's disk must be before it takes over from a slow leader.
+
+On equal disks, one write can take three times as long as another, because it may wait for the
+previous sync and start a new log segment.
+"""
 
 _PROBE_BYTES_MAX = 16 << 10
 """The maximum total size of the entries in a probe.
@@ -39,6 +70,213 @@ _SNAPSHOT_TIMEOUT = 4
 The peer needs time to install the snapshot, and resending a snapshot is expensive, so the wait is
 long.
 """
+
+
+class Progress:
+    """The replication progress of one peer during one ballot."""
+
+    __slots__ = (
+        "acked_round",
+        "disk_latency",
+        "echo",
+        "is_due",
+        "is_paused",
+        "is_probing",
+        "last_contact",
+        "match",
+        "next",
+        "nid",
+        "sent_commit",
+        "snapshot_deadline",
+        "snapshot_index",
+        "window",
+        "window_bytes",
+    )
+
+    def __init__(self, nid: Nid, next_: Index, now: Ns) -> None:
+        self.nid = nid
+        self.match: Index = 0
+        """The index up to which the peer's log is durable and matches the leader's log."""
+        self.next: Index = next_
+        """The index of the next entry to send."""
+        self.is_probing = True
+        self.is_paused = False
+        """True while the leader is waiting for the peer to respond before it sends more entries.
+
+        The next heartbeat resets this flag.
+        """
+        self.is_due = True
+        """True if an append must be sent even when there are no new entries."""
+        self.snapshot_index: Index = 0
+        """The index of the snapshot being sent, or 0 if no transfer is in progress."""
+        self.snapshot_deadline: Ns = FOREVER
+        """The time at which to resume replication if the peer never acknowledges the snapshot.
+
+        It is ``FOREVER`` while the snapshot is still being sent.
+        """
+        # Each item describes an unacknowledged append as (last index, size in bytes).
+        self.window: deque[tuple[Index, int]] = deque()
+        self.window_bytes = 0
+        self.sent_commit: Index = 0
+        """The commit index that was last sent to the peer."""
+        self.acked_round = 0
+        """The number of the latest heartbeat that the peer has acknowledged."""
+        self.last_contact: Ns = now
+        """The time at which the peer's last ack arrived."""
+        self.echo: Ns = 0
+        """The peer's timestamp in its latest ack, which the next append sends back to it."""
+        self.disk_latency: Ns = 0
+        """How long a write takes on the peer's disk, according to its latest ack."""
+
+    def probe(self, next_: Index) -> None:
+        """Start searching backward from ``next_`` for the last entry that both logs share."""
+        self.next = max(next_, self.match + 1)
+        self.is_probing = True
+        self.is_paused = False
+        self.snapshot_index = 0
+        self._empty_window()
+
+    def await_snapshot(self, index: Index) -> None:
+        """Pause replication to the peer until it has installed the snapshot at ``index``."""
+        self.snapshot_index = index
+        self.snapshot_deadline = FOREVER
+        self._empty_window()
+
+    def _empty_window(self) -> None:
+        self.window.clear()
+        self.window_bytes = 0
+
+    def sent(self, last: Index, size: int) -> None:
+        """Record that the entries up to ``last`` were sent."""
+        self.next = last + 1
+        self.window.append((last, size))
+        self.window_bytes += size
+
+    def matched(self, match: Index, held: Index) -> None:
+        """Record that the peer has received entries up to ``held`` and synced up to ``match``."""
+        self.match = max(self.match, match)
+        window = self.window
+        while window:
+            last, size = window[0]
+            if last > held:
+                break
+            window.popleft()
+            self.window_bytes -= size
+
+        if self.is_probing:
+            # The last common entry has been found, so start streaming.
+            self.is_probing = False
+            self.is_paused = False
+            self.next = max(match, held) + 1
+        elif match >= self.next:
+            self.next = match + 1
+
+    def forget(self) -> None:
+        """Reset the progress, because the peer may have lost acknowledged entries."""
+        self.match = 0
+        self.acked_round = 0
+        self.probe(self.next)
+
+
+class LeadershipTransfer:
+    """Starts and tracks the attempts of one leader to hand over its role."""
+
+    __slots__ = (
+        "_abandon_at",
+        "_ballot",
+        "_full_disk_retry_at",
+        "_has_sent_handoff",
+        "_peers",
+        "_state",
+        "target",
+    )
+
+    def __init__(self, state: MemberState, ballot: Ballot, peers: dict[Nid, Progress]) -> None:
+        self._state = state
+        self._ballot = ballot
+        self._peers = peers
+        self.target: Nid = 0
+        """The target of the current transfer, or 0 if no transfer is in progress."""
+        self._abandon_at: Ns = 0
+        self._has_sent_handoff = False  # True if a Handoff was sent since the last heartbeat.
+        self._full_disk_retry_at: Ns = 0
+        """The earliest time at which a leader with a full disk starts another transfer."""
+
+    def start(self, to: Nid) -> None:
+        """Start transferring leadership to node ``to``."""
+        state = self._state
+        self.target = to
+        self._has_sent_handoff = False
+        self._abandon_at = state.now + state.settings.election
+        self._peers[to].is_due = True  # Send the target an append without waiting for a heartbeat.
+
+    def hand_off_if_ready(self, target: Progress) -> None:
+        """Ask the target to start its election, if it has stored the whole log."""
+        if not self._has_sent_handoff and target.match >= self._state.log.last:
+            self._has_sent_handoff = True
+            self._state.send(target.nid, Handoff(self._ballot))
+
+    def on_heartbeat(self) -> None:
+        """Allow the ``Handoff`` to be repeated in case it was lost, and end an overdue transfer."""
+        self._has_sent_handoff = False
+        if self._state.now >= self._abandon_at:
+            self.target = 0
+
+    # Problems with the leader's disk
+
+    def check_disk(self) -> bool:
+        """Start a transfer if the disk is stalled or full. Return False to step down instead.
+
+        A leader whose disk is stalled can still send heartbeats, so the followers would never
+        replace it (see hashicorp/raft#503). It tries to transfer leadership first, and steps down
+        if the stall continues. If no peer has a faster disk, a new leader would not help.
+        """
+        state = self._state
+        election = state.settings.election
+        stalled = state.journal.waited(state.now)
+        successor = None
+        if stalled > 2 * election:
+            successor = self._peer_with_faster_disk(stalled)
+
+        if successor is not None:
+            # A transfer starts once the stall exceeds both two election timeouts and a multiple of
+            # the successor's latency. It then has half an election timeout to succeed.
+            tolerated_stall = max(2 * election, _FASTER_DISK * successor.disk_latency)
+            if stalled > tolerated_stall + election // 2:
+                return False
+            if not self.target:
+                self.start(successor.nid)
+        elif not state.has_space and state.now >= self._full_disk_retry_at:
+            self._full_disk_retry_at = state.now + _FULL_DISK_RETRY * election
+            self._hand_over_to_anyone()
+        return True
+
+    def reset_full_disk_retry(self) -> None:
+        """Let the next transfer that a full disk causes start without delay."""
+        self._full_disk_retry_at = 0
+
+    def _peer_with_faster_disk(self, stalled: Ns) -> Progress | None:
+        """Return the best reachable peer whose disk is much faster than the local disk, if any."""
+        state = self._state
+        # A peer's latency may be out of date until the peer has stored the same entries.
+        needed = min(state.log.last, state.journal.durable + 1)
+        faster: list[Progress] = []
+        for peer in self._peers.values():
+            is_faster = _FASTER_DISK * peer.disk_latency < stalled
+            is_reachable = state.now - peer.last_contact < state.election_timeout.limit
+            if peer.match >= needed and is_faster and is_reachable:
+                faster.append(peer)
+        return max(
+            faster, key=lambda peer: (peer.match, -peer.disk_latency, peer.nid), default=None
+        )
+
+    def _hand_over_to_anyone(self) -> None:
+        """Transfer leadership to the peer with the most entries, unless a transfer is running."""
+        if self._peers and not self.target:
+            best = max(
+                self._peers.values(), key=lambda peer: (peer.match, peer.last_contact, peer.nid)
+            )
+            self.start(best.nid)
 
 
 class Leader:

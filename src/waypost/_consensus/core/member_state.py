@@ -13,9 +13,11 @@ An entry that is damaged on disk goes through these stages:
 Both of these indexes are ``FOREVER``, which is above every real index, if there is no such entry.
 
 ``snap.index <= applied <= visible <= commit <= log.last`` always holds.
+
+This module calculates quorum sizes and the values that a quorum has reached.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from waypost._consensus.core.contract import (
     FOREVER,
@@ -31,9 +33,18 @@ from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.journal import Journal
 from waypost._consensus.core.log import Log
 from waypost._consensus.core.pending_proposals import PendingProposals
-from waypost._consensus.core.quorum import majority
 from waypost._consensus.core.reads import Freshness
 from waypost._consensus.core.settings import Settings
+
+
+def majority(members: int) -> int:
+    """Return the smallest number of nodes that form a majority of ``members`` nodes."""
+    return members // 2 + 1
+
+
+def reached(values: Iterable[int], quorum: int) -> int:
+    """Return the highest number that at least ``quorum`` of the values equal or exceed."""
+    return sorted(values, reverse=True)[quorum - 1]
 
 
 class MemberState:

@@ -20,12 +20,11 @@ and the next proposer would prefer that longer log.
 
 from msgspec.structs import replace
 
-from waypost._consensus.core.campaign import Campaign
 from waypost._consensus.core.entry import Ballot, Index, Nid
-from waypost._consensus.core.follower import Follower
-from waypost._consensus.core.merge import merge
+from waypost._consensus.core.follower import Follower, merge
 from waypost._consensus.core.messages import Ack, Append, Prepare, Promise
 from waypost._consensus.core.replicated import ReplicatedCore
+from waypost._consensus.core.roles import Campaign
 
 
 class PaxosCore(ReplicatedCore):

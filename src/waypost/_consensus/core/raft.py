@@ -12,12 +12,12 @@ A member votes at most once per term. A leader commits entries from earlier term
 a later entry from its own term.
 """
 
-from waypost._consensus.core.campaign import Campaign
 from waypost._consensus.core.entry import KIND_NOOP, Ballot, Index, Nid
+from waypost._consensus.core.follower import merge
 from waypost._consensus.core.log import is_unknown
-from waypost._consensus.core.merge import merge
 from waypost._consensus.core.messages import Ack, Append, Prepare, Promise
 from waypost._consensus.core.replicated import ReplicatedCore
+from waypost._consensus.core.roles import Campaign
 
 
 class RaftCore(ReplicatedCore):

@@ -25,13 +25,32 @@ Invariants:
 
 * An epoch starts only if the log ends with the preceding Seal, matched by index and ballot.
 * A core sends no message until the start of its epoch is durable.
+
+Delay a node's move to the next epoch until an external log has delivered its last entry.
+
+An epoch ends with a *Seal* entry. If the log is stored in an external system such as etcd, a node
+learns the outcome of its writes in flight only when that system delivers the Seal. A peer may
+announce the next epoch before that. The node then waits briefly for the Seal, which is safe because
+it has not started the next epoch yet.
+
+Announce a new epoch to the members of both the new and the previous epoch.
+
+Announcements continue until a quorum of the new members has caught up. A new member has no other
+way to discover the epoch, so every node that has learned of the epoch repeats the announcement.
+
+Make sure that a node and its peers all learn of the newest epoch.
+
+An *epoch* is a part of the log with fixed members, and epochs are numbered. When two nodes notice
+that their numbers differ, the one that is ahead sends its epoch in an ``EpochKnown`` message, or
+the one that is behind asks for it with an ``EpochRequest``.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
 from waypost._consensus.core.contract import (
+    FOREVER,
     Ballot,
     Boot,
     Entry,
@@ -45,11 +64,87 @@ from waypost._consensus.core.contract import (
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.epochs.learner_log import LearnerLog, count_before
-from waypost._consensus.epochs.local_log import LocalLog
-from waypost._consensus.epochs.outbox import Outbox
+from waypost._consensus.epochs.local_log import KnownEpochs, LocalLog
+from waypost._consensus.epochs.peer_messages import EpochKnown, EpochRequest
 from waypost._consensus.epochs.pending_requests import PendingRequests
-from waypost._consensus.epochs.seal_wait import SealWait
+from waypost._consensus.epochs.step import Outbox
 from waypost.errors import ProtocolViolation
+
+SEAL_TIMEOUT: Ns = 300_000_000
+"""How long to wait for the Seal after a peer has announced the next epoch.
+
+The node cannot join the next epoch while it is waiting, so the timeout is short.
+"""
+
+FIRST_WAIT: Ns = 50_000_000
+"""The delay before an announcement is first repeated.
+
+A lost announcement can stall writes, so the delay is short.
+"""
+LAST_WAIT: Ns = 2_000_000_000
+"""The maximum delay between repeated announcements.
+
+Backing off to this delay limits the traffic sent to nodes that are down.
+"""
+
+
+class SealWait:
+    """The announced epoch whose start is being delayed, and the end of the delay."""
+
+    def __init__(self) -> None:
+        self.next_epoch: Epoch | None = None
+        """The epoch that a peer has announced, or None if the node is not waiting."""
+        self.deadline: Ns = FOREVER
+        """The time at which to stop waiting."""
+
+    def wait(self, now: Ns, next_epoch: Epoch) -> None:
+        """Start waiting. If the node is already waiting, the deadline stays the same."""
+        self.next_epoch = next_epoch
+        if self.deadline == FOREVER:
+            self.deadline = now + SEAL_TIMEOUT
+
+    def stop(self) -> None:
+        """Stop waiting, because the node is leaving its epoch."""
+        self.next_epoch = None
+        self.deadline = FOREVER
+
+
+class Announcement:
+    """Schedules a node's epoch announcements with exponential backoff."""
+
+    def __init__(self) -> None:
+        self.deadline: Ns = FOREVER
+        self._wait: Ns = FIRST_WAIT
+        self._informed: set[Nid] = set()
+
+    @property
+    def is_active(self) -> bool:
+        """True while an epoch is being announced."""
+        return self.deadline != FOREVER
+
+    def start(self, now: Ns) -> None:
+        """Start announcing a new epoch to all peers."""
+        self.deadline = now
+        self._wait = FIRST_WAIT
+        self._informed.clear()
+
+    def stop(self) -> None:
+        """Stop announcing the epoch.
+
+        A peer that missed the announcement is notified the next time it contacts this node.
+        """
+        self.deadline = FOREVER
+
+    def mark_informed(self, nid: Nid) -> None:
+        """Record that node ``nid`` knows about the epoch and needs no further announcements."""
+        if self.is_active:
+            self._informed.add(nid)
+
+    def next_targets(self, now: Ns, targets: Iterable[Nid]) -> list[Nid]:
+        """Return the nodes that still need the announcement, and schedule the next retry."""
+        self.deadline = now + self._wait
+        self._wait = min(2 * self._wait, LAST_WAIT)
+        return [nid for nid in targets if nid not in self._informed]
 
 
 class Handover:
@@ -263,3 +358,45 @@ class Handover:
             commit=learner_log.commit,
             suspect=self._log.hard.suspect,
         )
+
+
+class EpochExchange:
+    """Sends this node's newest epoch to the peers that lack it, and requests newer epochs."""
+
+    def __init__(self, known: KnownEpochs, handover: Handover, outbox: Outbox) -> None:
+        self._known = known
+        self._handover = handover
+        self._outbox = outbox
+        self.announcement = Announcement()
+        """The schedule on which a new epoch is sent to the peers without being requested."""
+
+    def greet(self, nid: Nid) -> None:
+        """Send the newest epoch to a newly connected peer, or request it if none is known."""
+        if self._known.newest is None:
+            self._outbox.send(nid, EpochRequest(self._known.lineage, number=0))
+        else:
+            self._announce_to(nid)
+
+    def repeat_announcement(self, now: Ns) -> None:
+        """Send the newest epoch to the peers that have not shown yet that they know it."""
+        for nid in self.announcement.next_targets(now, self._known.peers):
+            self._announce_to(nid)
+
+    def compare(self, src: Nid, number: int) -> None:
+        """Compare a peer's epoch ``number`` with this node's newest epoch.
+
+        If the peer is ahead, request its epoch. If the peer is behind, send it this node's epoch.
+        """
+        own_number = self._known.newest_number
+        if number > own_number:
+            if not self._handover.knows_epoch(number):
+                self._outbox.send(src, EpochRequest(self._known.lineage, own_number))
+        elif number < own_number:
+            self._announce_to(src)
+        else:
+            self.announcement.mark_informed(src)
+
+    def _announce_to(self, nid: Nid) -> None:
+        newest = self._known.newest
+        if newest is not None:
+            self._outbox.send(nid, EpochKnown(newest, self._known.is_released))

@@ -13,6 +13,14 @@ for the *driver*, which is the code that executes the steps. An entry passes thr
 3. ``applied``: The driver has applied the entry to the state machine.
 
 An epoch never delivers entries that follow its first committed Seal.
+
+Track a node's current epoch and the newer epoch that it is catching up to, if any.
+
+All epochs belong to the same lineage (cluster history), and ``coming`` is always newer than
+``started``. An epoch is *released* once a quorum of its members has all earlier entries, and it
+then stays released.
+
+Wrap the messages of a consensus core for transport to the other members of its epoch.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,21 +41,98 @@ from waypost._consensus.core.contract import (
     Write,
 )
 from waypost._consensus.core.entry import NO_BALLOT
-from waypost._consensus.core.epoch import Epoch, after, decode_proposed
+from waypost._consensus.core.epoch import Epoch, Peer, after, decode_proposed
 from waypost._consensus.core.messages import CoreMessage
-from waypost._consensus.epochs.envelopes import Envelopes
-from waypost._consensus.epochs.known_epochs import KnownEpochs
-from waypost._consensus.epochs.learner_log import LearnerLog, unreadable
-from waypost._consensus.epochs.learner_writes import LearnerWrites
-from waypost._consensus.epochs.outbox import Outbox
+from waypost._consensus.epochs.learner_log import LearnerLog, LearnerWrites, unreadable
+from waypost._consensus.epochs.peer_messages import InEpoch
 from waypost._consensus.epochs.pending_requests import OPENING_ENTRY, PendingRequests
-from waypost._consensus.epochs.step import Step
+from waypost._consensus.epochs.step import Outbox, Step
+from waypost.errors import ProtocolViolation
 
 MakeCore = Callable[[Epoch, Boot, bool], Core]
 """A function that creates the consensus core for an epoch.
 
 The last argument is True if the node may become the first leader without an election.
 """
+
+
+class KnownEpochs:
+    """The current and upcoming epochs of one node."""
+
+    def __init__(self, me: Nid, lineage: int, started: Epoch | None, coming: Epoch | None) -> None:
+        """Begin with the epochs recorded on disk. ``coming`` is ignored unless it is newer."""
+        self._me = me
+        self.lineage = lineage
+        self.started = started
+        """The epoch in which this node participates, as a member or a learner."""
+        self.coming: Epoch | None = None
+        """The epoch that this node will start after it has fetched all earlier entries, or None."""
+        self.newest_released = 0
+        """The number of the newest epoch in which a quorum is known to have all earlier entries."""
+        for epoch in (started, coming):
+            if epoch is not None:
+                self.validate_lineage(epoch)
+        if coming is not None and (started is None or coming.number > started.number):
+            self.coming = coming
+
+    @property
+    def newest(self) -> Epoch | None:
+        """The newest known epoch, or None if no epoch is known."""
+        return self.coming or self.started
+
+    @property
+    def newest_number(self) -> int:
+        """The number of the newest known epoch, or 0 if no epoch is known."""
+        newest = self.newest
+        return newest.number if newest is not None else 0
+
+    @property
+    def is_released(self) -> bool:
+        """True if a quorum of the newest epoch's members has all entries from earlier epochs."""
+        return 0 < self.newest_number <= self.newest_released
+
+    @property
+    def peers(self) -> dict[Nid, Peer]:
+        """The members of the two newest epochs, excluding this node."""
+        newest = self.newest
+        known = {} if newest is None else {**newest.sources, **newest.members}
+        return {nid: known[nid] for nid in sorted(known) if nid != self._me}
+
+    def is_member(self, epoch: Epoch | None) -> bool:
+        """Return True if this node is a voting member of ``epoch``."""
+        return epoch is not None and self._me in epoch.members
+
+    def validate_lineage(self, epoch: Epoch) -> None:
+        """Raise ``ProtocolViolation`` if ``epoch`` belongs to a different cluster history."""
+        if epoch.lineage != self.lineage:
+            raise ProtocolViolation(
+                f"Epoch {epoch.number} has lineage {epoch.lineage:#x}, but this cluster has "
+                f"lineage {self.lineage:#x}. Check the address of the node that sent it."
+            )
+
+
+class Envelopes:
+    """Puts a core's outgoing messages into ``InEpoch`` envelopes.
+
+    A member that has not sent a message in the current epoch may not know that epoch yet. Its
+    envelopes therefore include the epoch's definition.
+    """
+
+    def __init__(self, known: KnownEpochs) -> None:
+        self._known = known
+        self.active_members: set[Nid] = set()
+        """The members that have sent a message in the current epoch. The owner updates the set."""
+
+    def wrap(self, messages: Sequence[tuple[Nid, CoreMessage]]) -> tuple[tuple[Nid, InEpoch], ...]:
+        """Return the (recipient, message) pairs with each message in an envelope."""
+        epoch = self._known.started
+        lineage = self._known.lineage
+        active = self.active_members
+        wrapped: list[tuple[Nid, InEpoch]] = []
+        for nid, message in messages:
+            definition = None if nid in active else epoch
+            wrapped.append((nid, InEpoch(lineage, message, definition)))
+        return tuple(wrapped)
 
 
 class LocalLog:

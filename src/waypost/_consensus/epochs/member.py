@@ -21,6 +21,11 @@ with ``ready`` and executes it. ``Member`` only routes the inputs to its parts:
 The module is independent of the consensus protocol, because ``make_core`` creates the cores. Time
 and randomness are passed in. Sources: Lamport, Malkhi and Zhou, "Stoppable Paxos" (2008);
 OmniPaxos (EuroSys 2023); Delos (OSDI 2020).
+
+Describe a node's role and log progress in the same way for voting members and learners.
+
+A voting member runs a *core* (the consensus protocol), which knows most of these facts. A *learner*
+only copies the log, so its facts come from its learner log and from the responses of its peers.
 """
 
 from collections.abc import Callable, Mapping
@@ -38,13 +43,9 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.epoch import Epoch, Peer, Proposed, encode_proposed
 from waypost._consensus.core.settings import Settings
-from waypost._consensus.epochs.catch_up import CatchUp
-from waypost._consensus.epochs.catch_up_source import CatchUpSource
-from waypost._consensus.epochs.epoch_exchange import EpochExchange
-from waypost._consensus.epochs.handover import Handover
-from waypost._consensus.epochs.known_epochs import KnownEpochs
-from waypost._consensus.epochs.local_log import LocalLog, MakeCore
-from waypost._consensus.epochs.outbox import Outbox
+from waypost._consensus.epochs.catch_up import CatchUp, CatchUpSource
+from waypost._consensus.epochs.handover import EpochExchange, Handover
+from waypost._consensus.epochs.local_log import KnownEpochs, LocalLog, MakeCore
 from waypost._consensus.epochs.peer_messages import (
     EpochKnown,
     EpochRequest,
@@ -55,19 +56,66 @@ from waypost._consensus.epochs.peer_messages import (
     PeerMessage,
     ReadIndexRequest,
 )
-from waypost._consensus.epochs.pending_requests import PendingRequests
-from waypost._consensus.epochs.read_index import ReadIndexRequests
+from waypost._consensus.epochs.pending_requests import PendingRequests, ReadIndexRequests
 from waypost._consensus.epochs.seal_conditions import (
     LivePeers,
     require_ready_majority,
     require_released,
     validate_next_epoch,
 )
-from waypost._consensus.epochs.status import status_of
-from waypost._consensus.epochs.step import MemberStatus, Step
+from waypost._consensus.epochs.step import MemberStatus, Outbox, Step
 from waypost.errors import ProtocolViolation
 
 __all__ = ["MakeCore", "Member", "MemberStatus", "Step"]
+
+
+def status_of(log: LocalLog, catch_up: CatchUp, source: CatchUpSource) -> MemberStatus:
+    """Return the node's status, including the progress of the learners that fetch from it."""
+    known = log.known
+    core = log.core
+    learner_log = log.learner_log
+    learners = tuple((nid, learner.commit) for nid, learner in source.learners.items())
+
+    if core is not None:
+        core_status = core.status
+        role = core_status.role
+        ballot = core_status.ballot
+        leader = core_status.leader
+        last = core_status.last
+        durable = core_status.durable
+        fresh = core_status.fresh
+        matches = core_status.matches + learners
+    else:
+        assert learner_log is not None
+        role = "learner"
+        ballot = log.hard.promised
+        leader = catch_up.leader
+        last = learner_log.last
+        durable = log.durable
+        fresh = catch_up.fresh
+        matches = learners
+
+    has_started_newest = known.started is not None and known.coming is None
+    return MemberStatus(
+        role=role,
+        ballot=ballot,
+        leader=leader,
+        epoch=known.newest or _no_epoch(known.lineage),
+        started=has_started_newest,
+        released=known.is_released,
+        last=last,
+        durable=durable,
+        commit=log.commit,
+        applied=log.applied,
+        fresh=fresh,
+        matches=matches,
+        peers=known.peers,
+    )
+
+
+def _no_epoch(lineage: int) -> Epoch:
+    """Return the placeholder that a node reports until it knows an epoch."""
+    return Epoch(lineage, number=0, engine="", members={}, first=1)
 
 
 class Member:

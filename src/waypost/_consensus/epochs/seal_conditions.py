@@ -12,8 +12,8 @@ from collections.abc import Mapping, Set
 
 from waypost._consensus.core.contract import Index, Nid, Ns
 from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._consensus.epochs.catch_up_source import Learner
-from waypost._consensus.epochs.known_epochs import KnownEpochs
+from waypost._consensus.epochs.catch_up import Learner
+from waypost._consensus.epochs.local_log import KnownEpochs
 from waypost.errors import Invalid, Unavailable
 
 WINDOW_ENTRIES = 1024

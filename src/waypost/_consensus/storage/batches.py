@@ -2,23 +2,30 @@
 
 A *frame* is one encoded record. A *note* is a frame that is not a log entry, such as the record of
 a truncation or of a new epoch. ``records`` defines their byte layout.
+
+Encode writes as records of the write-ahead log, and track the state that they lead to.
+
+A *frame* is one encoded record. An *epoch* is a part of the log with fixed cluster members. This
+module performs no I/O.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from waypost._consensus.core.contract import Index
+from waypost._consensus.core.contract import HardState, Index, SnapshotMeta, Write
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
+    encode_hard_state,
     encode_hole,
     encode_left,
+    encode_snapmark,
     encode_started,
     encode_truncate,
     padded,
 )
-from waypost._consensus.storage.replayed_log import ReplayedLog
+from waypost._consensus.storage.replay import UNKNOWN_CHECKSUM, ReplayedLog
 
 _BATCH_BYTES = 4 << 20
 """The approximate size of each batch when a segment is copied at startup.
@@ -94,3 +101,85 @@ def batches_of(log: ReplayedLog, segment_first: Index) -> Iterator[StoredBatch]:
 
     if frames:
         yield StoredBatch(frames, size, last, notes)
+
+
+class LogState(msgspec.Struct, gc=False):
+    """The state of the log after a batch. A new segment file starts by repeating this state."""
+
+    last: Index
+    """The index of the last entry."""
+    last_checksum: int
+    """The header checksum of that entry, or ``UNKNOWN_CHECKSUM``."""
+    hard: HardState
+    """The node's promised and accepted ballots, and its commit index."""
+    snapshot: SnapshotMeta
+    """The latest snapshot that the log has recorded."""
+    epoch: Epoch | None
+    """The latest epoch that the node has started."""
+    pending_epoch: Epoch | None
+    """A newer epoch that the node knows of, but has not started yet."""
+
+    def advance(self, writes: Sequence[Write], applied: Index) -> StoredBatch:
+        """Apply ``writes`` to this state, and return the batch that stores them.
+
+        The batch also raises the commit index to ``applied``, as far as the log reaches.
+        """
+        frames: list[bytes] = []
+        entry_frames = 0
+        last = self.last
+
+        # ``Write`` defines the order in which its fields take effect.
+        for write in writes:
+            if write.left is not None:  # The node has left its epoch for this newer one.
+                self.pending_epoch = write.left
+                frames.append(encode_left(write.left))
+
+            if write.truncate is not None:
+                assert write.truncate <= last + 1, (
+                    f"Truncation index {write.truncate} is beyond the log."
+                )
+                frames.append(encode_truncate(write.truncate))
+                last = write.truncate - 1
+                self.last_checksum = UNKNOWN_CHECKSUM
+
+            if write.entries:
+                for entry in write.entries:
+                    last += 1
+                    assert entry.index == last, f"Expected entry {last}, got {entry.index}."
+                    if entry.frame:
+                        frames.append(entry.frame)
+                        entry_frames += 1
+                    else:  # The entry is unreadable, so a placeholder is stored.
+                        frames.append(encode_hole(last))
+                self.last_checksum = write.entries[-1].chain
+
+            if write.snap is not None:
+                self.snapshot = write.snap
+                frames.append(encode_snapmark(write.snap))
+                if write.snap.index > last:  # The log continues after the snapshot.
+                    last = write.snap.index
+                    self.last_checksum = write.snap.chain
+
+            if write.epoch is not None:
+                self._start_epoch(write.epoch)
+                frames.append(encode_started(write.epoch))
+
+            if write.hard is not None:
+                self.hard = write.hard
+                frames.append(encode_hard_state(write.hard))
+
+        self.last = last
+        commit = min(applied, last)
+        hard = self.hard
+        if commit > hard.commit:
+            self.hard = HardState(hard.promised, hard.accepted, commit, hard.suspect)
+            frames.append(encode_hard_state(self.hard))
+
+        return StoredBatch(
+            frames, body_bytes=sum(map(len, frames)), last=last, notes=len(frames) - entry_frames
+        )
+
+    def _start_epoch(self, epoch: Epoch) -> None:
+        self.epoch = epoch
+        if self.pending_epoch is not None and self.pending_epoch.number <= epoch.number:
+            self.pending_epoch = None

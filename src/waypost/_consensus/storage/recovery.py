@@ -20,7 +20,6 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from waypost._consensus.storage.heads import SegmentHead
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
     BODY_START,
@@ -28,14 +27,14 @@ from waypost._consensus.storage.records import (
     BatchHeader,
     Frame,
     Gap,
+    SegmentHead,
     batch_at,
     body_at,
     frames_crc,
     next_batch,
     sector_is_missing,
 )
-from waypost._consensus.storage.replay import Replayer
-from waypost._consensus.storage.replayed_log import Damage, ReplayedLog
+from waypost._consensus.storage.replay import Damage, ReplayedLog, Replayer
 
 
 class Segment(msgspec.Struct, frozen=True):

@@ -14,14 +14,45 @@ A ``Gap`` is a run of unreadable bytes, which may have held any frames:
   state or epoch may be lost, the log gets a ``suspicion``.
 
 This module performs no I/O. ``recovery`` decides which data may be dropped.
+
+The contents of the write-ahead log, as far as they have been read from disk at startup.
+
+The log is stored in a sequence of *segment* files. ``replay`` reads their records in order, and
+applies each record to a ``ReplayedLog``.
+
+An unreadable entry is never silently dropped. It is listed in ``faulty``, and a placeholder keeps
+the log contiguous if necessary.
+
+Track which records may have been lost in the unreadable parts of the write-ahead log.
+
+Besides entries, the log stores *notes*: truncations, the hard state (promised ballots and commit
+index) and the starts of epochs. A lost entry is easy to notice, because entries are numbered. A
+lost note is not, so each *gap* (a run of unreadable bytes) raises three doubts, which later records
+can clear:
+
+1. The gap may have truncated or replaced the uncommitted entries before it. This doubt is cleared
+   if the next entry repeats the checksum of its predecessor.
+2. The gap may have held a newer hard state. A later hard state clears this doubt.
+3. The gap may have started a new epoch. A later epoch record clears this doubt, and so does a later
+   hard state whose promise belongs to a known epoch.
+
+``replay`` reports each of these events to ``Doubts``, and acts on the doubts that remain.
 """
 
 from collections.abc import Sequence
 
-from waypost._consensus.core.contract import Entry, HardState, Index, SnapshotMeta
+import msgspec
+
+from waypost._consensus.core.contract import (
+    NO_BALLOT,
+    NO_SNAPSHOT,
+    Entry,
+    HardState,
+    Index,
+    SnapshotMeta,
+)
 from waypost._consensus.core.entry import HEADER_BYTES
-from waypost._consensus.storage.doubts import DoubtfulEntries, Doubts
-from waypost._consensus.storage.heads import SegmentHead
+from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.records import (
     KIND_EPOCH,
     KIND_LEFT,
@@ -31,14 +62,209 @@ from waypost._consensus.storage.records import (
     Frame,
     Gap,
     Hole,
+    SegmentHead,
     Truncate,
 )
-from waypost._consensus.storage.replayed_log import (
-    UNKNOWN_CHECKSUM,
-    Damage,
-    ReplayedLog,
-    placeholder,
-)
+
+UNKNOWN_CHECKSUM = 0
+"""The value that stands for the checksum of an entry that is unreadable or not in the log."""
+
+
+class Damage(msgspec.Struct, frozen=True):
+    """A problem found in a file, and its location."""
+
+    file: str
+    offset: int
+    what: str
+
+    def __str__(self) -> str:
+        return f"{self.what} ({self.file}, offset {self.offset})"
+
+
+class ReplayedLog:
+    """The entries of the log, the latest value of each other record, and the damage found."""
+
+    def __init__(self) -> None:
+        self.first: Index = 1
+        """The index of the first item in ``entries``."""
+        self.entries: list[Entry] = []
+        self._checksum_before_first = UNKNOWN_CHECKSUM
+
+        # The latest value of each record that is not an entry
+        self.hard = HardState()
+        """The node's promised ballots and its commit index."""
+        self.snapshot = NO_SNAPSHOT
+        self.epoch: Epoch | None = None
+        """The latest epoch (period with fixed cluster members) that the node has started."""
+        self.announced_epoch: Epoch | None = None
+        """The latest epoch that the node has recorded before it could start that epoch."""
+
+        # The damage
+        self.faulty: dict[Index, Damage] = {}
+        """The indexes of the entries that are unreadable or untrustworthy, with the cause."""
+        self.suspicion: Damage | None = None
+        """The damage that may have caused votes or acknowledged writes to be lost, or None."""
+        self.warnings: list[Damage] = []
+        """The anomalies to show to the operator, including those that caused no data loss."""
+
+        # The facts that the node needs in order to copy or continue the newest segment at startup
+        self.first_changed: Index = 1
+        """The lowest index that the newest segment has written or removed."""
+        self.discards_older_segments = False
+        """True if the newest segment discards all entries of the older segments."""
+        self.last_batch: BatchHeader | None = None
+        """The header of the newest segment's last batch, or None if there is no readable one."""
+
+    @property
+    def last(self) -> Index:
+        """The index of the last entry."""
+        return self.first - 1 + len(self.entries)
+
+    def checksum_at(self, index: Index) -> int:
+        """Return the header checksum of the entry at ``index``, or ``UNKNOWN_CHECKSUM``."""
+        if index < self.first:
+            return self._checksum_before_first if index == self.first - 1 else UNKNOWN_CHECKSUM
+        entry = self.entries[index - self.first]
+        return entry.chain if entry.frame else UNKNOWN_CHECKSUM
+
+    def begin_segment(self) -> None:
+        """Reset the facts about the newest segment, because a newer segment follows."""
+        self.first_changed = self.last + 1
+        self.discards_older_segments = False
+        self.last_batch = None
+
+    def invalidate(self, index: Index, cause: Damage) -> None:
+        """Replace the entry at ``index`` with a placeholder, and list it as faulty."""
+        self.entries[index - self.first] = placeholder(index)
+        self.faulty[index] = cause
+        self.first_changed = min(self.first_changed, index)
+
+    def truncate(self, start: Index) -> None:
+        """Remove the entries from ``start`` onward."""
+        if start > self.last:
+            return
+        if start < self.first:
+            self.restart_at(start, UNKNOWN_CHECKSUM)
+            return
+
+        del self.entries[start - self.first :]
+        self.first_changed = min(self.first_changed, start)
+        self.faulty = {index: cause for index, cause in self.faulty.items() if index < start}
+
+    def restart_at(self, first: Index, previous_checksum: int) -> None:
+        """Discard all entries, and continue at ``first``, after an entry with this checksum."""
+        self.first = first
+        self.entries = []
+        self.faulty = {}
+        self.first_changed = first
+        self.discards_older_segments = True
+        self._checksum_before_first = previous_checksum
+
+    def restart_after(self, snap: SnapshotMeta) -> None:
+        """Discard all entries, so that the log continues directly after ``snap``."""
+        self.restart_at(snap.index + 1, snap.chain)
+
+    def accept_loss_from(self, start: Index) -> None:
+        """Remove the entries from ``start`` onward, and stop suspecting data loss."""
+        self.truncate(start)
+        self.suspicion = None
+
+
+def placeholder(index: Index) -> Entry:
+    """Return a placeholder for an entry that is completely unreadable."""
+    return Entry(index, NO_BALLOT, kind=0, frame=b"")
+
+
+class DoubtfulEntries(msgspec.Struct, frozen=True):
+    """The uncommitted entries from ``first`` to ``last``, which may have been replaced."""
+
+    first: Index
+    last: Index
+    cause: Damage
+
+
+class _DoubtfulRecord:
+    """The reasons why the latest record of one kind may not have been read."""
+
+    def __init__(self) -> None:
+        self.gap: Damage | None = None
+        """The location of unreadable bytes that may have contained such a record."""
+        self.corrupt: Damage | None = None
+        """The location of a record that was found but cannot be decoded."""
+
+    @property
+    def damage(self) -> Damage | None:
+        """The location of either reason, or None if there is no doubt."""
+        return self.gap or self.corrupt
+
+    def clear(self) -> None:
+        """Drop both reasons, because a later record of this kind is intact."""
+        self.gap = None
+        self.corrupt = None
+
+
+class Doubts:
+    """The three doubts, and the events that raise and clear them."""
+
+    def __init__(self) -> None:
+        self.entries: DoubtfulEntries | None = None
+        self.hard_state = _DoubtfulRecord()
+        self.epoch = _DoubtfulRecord()
+
+    # Events that raise doubts
+
+    def on_gap(self, cause: Damage, uncommitted: DoubtfulEntries) -> None:
+        """Raise all three doubts. An earlier doubt about entries takes precedence."""
+        self.hard_state.gap = cause
+        self.epoch.gap = cause
+        if self.entries is None:
+            self.entries = uncommitted
+
+    def on_checksum_mismatch(self, uncommitted: DoubtfulEntries) -> None:
+        """Doubt the uncommitted entries, because the next entry had a different predecessor."""
+        self.entries = uncommitted
+
+    def on_corrupt_hard_state(self, cause: Damage) -> None:
+        self.hard_state.corrupt = cause
+
+    def on_corrupt_epoch(self, cause: Damage) -> None:
+        self.epoch.corrupt = cause
+
+    # Events that clear doubts
+
+    def on_checksum_match(self) -> None:
+        """Trust the entries again, because the checksum proves that none was replaced."""
+        self.entries = None
+
+    def on_hard_state(self, *, is_of_known_epoch: bool) -> None:
+        """Handle an intact hard state.
+
+        If its promise belongs to a known epoch, no gap before it can have started a newer epoch.
+        """
+        self.hard_state.clear()
+        if is_of_known_epoch:
+            self.epoch.gap = None
+
+    def on_epoch(self) -> None:
+        """Handle an intact record of the start of an epoch."""
+        self.epoch.clear()
+
+    def on_no_note_lost(self) -> None:
+        """Clear the doubts that gaps have raised, because the gaps held only entries."""
+        self.entries = None
+        self.hard_state.gap = None
+        self.epoch.gap = None
+
+    def on_new_segment(self) -> None:
+        """Handle the start of a segment file, which repeats the hard state and the epoch."""
+        self.hard_state.clear()
+        self.epoch.clear()
+
+    def take_entries(self) -> DoubtfulEntries | None:
+        """Return the doubt about entries, if any, and clear it."""
+        entries = self.entries
+        self.entries = None
+        return entries
 
 
 class Replayer:

@@ -20,10 +20,10 @@ import msgspec
 from waypost._consensus.core.contract import NO_BALLOT, Boot, HardState, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
-from waypost._consensus.storage.heads import SegmentHead
+from waypost._consensus.storage.records import SegmentHead
 from waypost._consensus.storage.recovery import chain_of, replay
-from waypost._consensus.storage.replayed_log import Damage, ReplayedLog
-from waypost._consensus.storage.segment_files import (
+from waypost._consensus.storage.replay import Damage, ReplayedLog
+from waypost._consensus.storage.segments import (
     NEWEST,
     list_segments,
     read_heads,

@@ -34,9 +34,8 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.entry import Index
 from waypost._consensus.core.epoch import Epoch
-from waypost._consensus.storage.batches import StoredBatch, batches_of, epochs_of
+from waypost._consensus.storage.batches import LogState, StoredBatch, batches_of, epochs_of
 from waypost._consensus.storage.disk import Disk
-from waypost._consensus.storage.log_state import LogState
 from waypost._consensus.storage.restart import RecoveredDirectory, recover_directory
 from waypost._consensus.storage.segments import NO_PREDECESSOR, LogPosition, Predecessor, Segments
 from waypost.errors import ReadOnly

@@ -13,8 +13,7 @@ from typing import Final
 import msgspec
 
 from waypost._consensus.core.epoch import Epoch
-from waypost._consensus.storage.disk import Disk
-from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
+from waypost._consensus.storage.disk import Disk, ReadOnlyDisk
 from waypost._decoding import UNDECODABLE
 from waypost.errors import CorruptData, unsupported_format
 

@@ -27,8 +27,7 @@ import msgspec
 from waypost._consensus.core.contract import NO_BALLOT, HardState, SnapshotMeta, Write
 from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, Ballot, Entry, Index
 from waypost._consensus.core.epoch import Epoch
-from waypost._consensus.storage.disk import RealDisk
-from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
+from waypost._consensus.storage.disk import ReadOnlyDisk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._server.catalog.failed_entry import describe_loss

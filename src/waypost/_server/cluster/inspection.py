@@ -18,9 +18,8 @@ import msgspec
 from waypost._consensus.core.contract import NO_SNAPSHOT, Boot
 from waypost._consensus.core.entry import KIND_BATCH, Ballot, Index
 from waypost._consensus.core.epoch import Epoch
-from waypost._consensus.storage.heads import SegmentHead, decode_head, require_format
-from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
-from waypost._consensus.storage.records import BODY_START
+from waypost._consensus.storage.disk import ReadOnlyDisk
+from waypost._consensus.storage.records import BODY_START, SegmentHead, decode_head, require_format
 from waypost._consensus.storage.restart import recover_directory
 from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_snapshot_info
 from waypost._decoding import UNDECODABLE

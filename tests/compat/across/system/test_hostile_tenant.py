@@ -43,7 +43,7 @@ from waypost._compat.nacos import payloads
 from waypost._compat.xds import server as xds
 from waypost._compat.xds.report_streams import REPORT_METHODS
 from waypost._compat.xds.resources import CDS, EDS
-from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
+from waypost._consensus.storage.disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
 from waypost._extensions import apis
 from waypost._protocol.access.identities import Grants

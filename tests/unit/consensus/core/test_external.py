@@ -14,8 +14,7 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.entry import encode
 from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._consensus.core.external import ExternalCore
-from waypost._consensus.core.external_requests import TAKEN_WITHIN
+from waypost._consensus.core.external import TAKEN_WITHIN, ExternalCore
 from waypost._consensus.core.settings import LAN
 from waypost.errors import CorruptData
 

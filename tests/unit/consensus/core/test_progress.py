@@ -1,6 +1,6 @@
 """Tests for the replication progress that a leader tracks for each peer."""
 
-from waypost._consensus.core.progress import Progress
+from waypost._consensus.core.leader import Progress
 
 
 def test_older_ack_does_not_lower_the_match_index() -> None:

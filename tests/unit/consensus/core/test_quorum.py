@@ -5,7 +5,7 @@ from itertools import combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._consensus.core.quorum import majority, reached
+from waypost._consensus.core.member_state import majority, reached
 
 
 @given(st.integers(1, 9))

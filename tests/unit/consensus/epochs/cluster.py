@@ -25,8 +25,7 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.entry import parse
 from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._consensus.core.external import ExternalCore
-from waypost._consensus.core.external_requests import ExternalRequest
+from waypost._consensus.core.external import ExternalCore, ExternalRequest
 from waypost._consensus.core.settings import LAN
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member, MemberStatus

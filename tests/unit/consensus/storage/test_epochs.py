@@ -19,8 +19,7 @@ from tests.support.fake_core import (
 )
 from waypost._consensus.core.contract import Ballot, HardState, SnapshotMeta, Write
 from waypost._consensus.storage.disk import RealDisk
-from waypost._consensus.storage.heads import VERSION
-from waypost._consensus.storage.records import BODY_START
+from waypost._consensus.storage.records import BODY_START, VERSION
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost.errors import CorruptData

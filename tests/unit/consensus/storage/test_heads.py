@@ -7,14 +7,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, HardState, SnapshotMeta
-from waypost._consensus.storage.heads import (
+from waypost._consensus.storage.records import (
+    BODY_START,
+    SECTOR,
     VERSION,
     SegmentHead,
     decode_head,
     encode_head,
     head_version,
 )
-from waypost._consensus.storage.records import BODY_START, SECTOR
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)

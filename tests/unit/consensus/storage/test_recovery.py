@@ -10,8 +10,13 @@ from simulator.simdisk import SimDisk
 from tests.support.fake_core import FakeCore, frames, opened, payload, segments
 from waypost._consensus.core.contract import Boot, Write
 from waypost._consensus.core.entry import HEADER_BYTES
-from waypost._consensus.storage.heads import decode_head
-from waypost._consensus.storage.records import BODY_START, SECTOR, BatchHeader, batch_at
+from waypost._consensus.storage.records import (
+    BODY_START,
+    SECTOR,
+    BatchHeader,
+    batch_at,
+    decode_head,
+)
 from waypost._consensus.storage.recovery import chain_of
 from waypost.errors import CorruptData
 

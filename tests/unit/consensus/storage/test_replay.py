@@ -13,8 +13,7 @@ from waypost._consensus.core.contract import (
     Write,
 )
 from waypost._consensus.core.entry import encode
-from waypost._consensus.storage.heads import decode_head
-from waypost._consensus.storage.records import BODY_START, SECTOR, batch_at
+from waypost._consensus.storage.records import BODY_START, SECTOR, batch_at, decode_head
 from waypost._consensus.storage.wal import Wal
 from waypost.errors import CorruptData
 

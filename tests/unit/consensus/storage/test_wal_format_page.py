@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.paths import ROOT
 from waypost._consensus.core.contract import Ballot, HardState, SnapshotMeta
-from waypost._consensus.storage import heads
+from waypost._consensus.storage import records
 
 PAGE = (ROOT / "design/wal-format.md").read_text()
 ROW = re.compile(r"^\| (\d+) \| (\d+) \| ([\w.]+) \|", re.MULTILINE)
@@ -24,8 +24,8 @@ def test_page_has_examples() -> None:
 
 
 def test_segment_head_offsets_match_the_code() -> None:
-    data = heads.encode_head(
-        heads.SegmentHead(
+    data = records.encode_head(
+        records.SegmentHead(
             cluster=0xC1,
             node=0xA2,
             number=0xB3,

@@ -10,7 +10,7 @@ from tests.support.nodes import running_server
 from tests.support.paths import ROOT, SAMPLES
 from tests.support.processes import FREE_PORTS, Cli
 from waypost._cli.doctor.machine import check_data
-from waypost._consensus.storage import heads
+from waypost._consensus.storage import records
 from waypost._server.catalog import snapshot_format
 from waypost._server.cluster.directory_identity import FORMAT
 from waypost._server.cluster.inspection import inspect_directory
@@ -35,7 +35,7 @@ def unreleased(directory: Path) -> Path:
 @pytest.fixture
 def outdated(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A directory whose log has an earlier format than the one that this process reads."""
-    monkeypatch.setattr(heads, "VERSION", heads.VERSION + 1)
+    monkeypatch.setattr(records, "VERSION", records.VERSION + 1)
     return directory
 
 
