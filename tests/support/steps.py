@@ -15,7 +15,7 @@ from typing import Self
 
 import pytest
 
-from waypost._server.runtime import scheduler, stall_meter
+from waypost._server.runtime import scheduler
 
 STEP_S = 0.25e-6
 """The typical CPU time of a step in a node."""
@@ -65,7 +65,7 @@ def count_steps() -> Iterator[StallMeter]:
     with pytest.MonkeyPatch.context() as patch, StallMeter(lambda: steps) as meter:
         cpu_clock = clock_from(time.thread_time())
         wall_clock = clock_from(time.perf_counter())
-        for module in (scheduler, stall_meter):
+        for module in (scheduler, scheduler):
             patch.setattr(module, "thread_time", cpu_clock)
             patch.setattr(module, "perf_counter", wall_clock)
         sys.setprofile(count)

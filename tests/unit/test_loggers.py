@@ -33,7 +33,7 @@ LOGGERS = {
     "_server/cluster/site_link.py": "waypost.cluster.sites",
     "_server/cluster/site_updates.py": "waypost.cluster.sites",
     "_server/cluster/": "waypost.cluster",
-    "_server/transport/peer_handshake.py": "waypost.cluster",
+    "_server/transport/peers.py": "waypost.cluster",
     "_server/transport/peer_inbound.py": "waypost.cluster",
     "_server/transport/peer_link.py": "waypost.cluster",
     "_server/transport/peers.py": "waypost.cluster",

@@ -18,7 +18,7 @@ from waypost._server.catalog import history
 from waypost._server.registry.auth.ledger import Ledger
 from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
 from waypost._server.registry.writes.admission import COMMANDS_WAITING_MAX
-from waypost._server.transport.handshake_queue import HandshakeQueue
+from waypost._server.transport.tls_listener import HandshakeQueue
 from waypost.errors import Overloaded
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX

@@ -13,7 +13,7 @@ from typing import Final
 
 from waypost._compat.agent.tunnels import NO_TOKEN, Request
 from waypost._protocol.access.identities import sha256_of
-from waypost._server.runtime.slots import Slots
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import SharedLimit, is_address
 from waypost.errors import WaypostError

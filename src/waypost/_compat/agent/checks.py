@@ -39,8 +39,8 @@ from waypost._server.features.checks.schedule import (
     update_streak,
 )
 from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, in_turns
 from waypost._server.transport.dialer import COUNTED_S, Dialer
 

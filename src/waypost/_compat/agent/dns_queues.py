@@ -11,8 +11,8 @@ from typing import Final
 from waypost._compat.agent.link import Link
 from waypost._protocol.native import agent_wire, wire
 from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import Priority
-from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
 
 WAITING_MAX: Final = 1_024

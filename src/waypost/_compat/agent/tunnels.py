@@ -35,8 +35,8 @@ from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX
 from waypost._server.runtime.chunking import pause
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import Priority
-from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, describe, tenant_of
 from waypost._server.transport.relay import QuietStreamProtocol, Stream
 from waypost.errors import (

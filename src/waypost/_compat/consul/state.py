@@ -24,7 +24,7 @@ from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively, sorted_cooperatively
-from waypost._server.runtime.key_locks import KeyLocks
+from waypost._server.runtime.locks import KeyLocks
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
 _ALL_SERVICES: Final = ""

@@ -46,7 +46,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import note_listing, require
 from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.runtime.key_locks import KeyLocks
+from waypost._server.runtime.locks import KeyLocks
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import Instance, ServiceName
 

@@ -12,8 +12,13 @@ from waypost._protocol.problems import NodeProblem
 from waypost._server.features.container import Features
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.node import Node
-from waypost._server.transport.handshake_queue import HandshakeQueue
-from waypost._server.transport.tls_listener import BACKLOG, TlsListener, listen, listen_on_loopback
+from waypost._server.transport.tls_listener import (
+    BACKLOG,
+    HandshakeQueue,
+    TlsListener,
+    listen,
+    listen_on_loopback,
+)
 
 PORT_OFFSET: Final = 1_000
 

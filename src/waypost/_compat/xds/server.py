@@ -55,8 +55,7 @@ from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.runtime.tasks import cancel_all
-from waypost._server.transport.handshake_queue import HandshakeQueue
-from waypost._server.transport.tls_listener import TlsListener, listen
+from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.errors import Unavailable, WaypostError
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"

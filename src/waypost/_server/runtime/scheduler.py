@@ -12,6 +12,8 @@ names its client's *account*. The account "" is shared by the node's own work, b
 without limits, and by the delivery of one change to many clients.
 
 Consensus messages, disk completions and timers are never queued, so they run in every iteration.
+
+Measure the longest iteration of the event loop, during which all other work had to wait.
 """
 
 import asyncio
@@ -25,8 +27,10 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from waypost._server.runtime.problems import report_to_loop
-from waypost._server.runtime.stall_meter import StallMeter
 from waypost._server.tenants import FairQueue
+
+STALL_WINDOW_S: Final = 60.0
+"""The minimum time for which a stall is reported. It covers the usual scrape intervals."""
 
 TIME_SLICE_S: Final = 0.002
 """The length of a slice.
@@ -45,6 +49,50 @@ many of them take a few milliseconds.
 Callback = Callable[[], object]
 ACCOUNT: Final = ContextVar("account", default="")
 """The account that the current task's time slices and outgoing connections count toward."""
+
+
+class StallMeter:
+    """Keeps the longest CPU time between two calls of ``measure``, which is called a *stall*.
+
+    The scheduler calls ``measure`` in every busy iteration, and ``wakeups`` does on an idle node.
+    """
+
+    def __init__(self) -> None:
+        self._measured_cpu_s: float | None = None
+        """The thread's CPU time at the last measurement, or None before the first one."""
+        self._stall_s = 0.0
+        """The longest iteration in the current window of ``STALL_WINDOW_S``."""
+        self._previous_stall_s = 0.0
+        """The longest iteration in the previous window."""
+        self._window_end_s = 0.0
+        self.on_measured: Callable[[float], None] | None = None
+        """A callback for the thread's CPU time, which runs often while the event loop is busy."""
+
+    @property
+    def longest_s(self) -> float:
+        """An upper bound on the CPU time of any iteration in the last one to two minutes."""
+        return max(self._previous_stall_s, self._stall_s)
+
+    def reset(self) -> None:
+        """Forget the stalls that have been measured so far."""
+        self._stall_s = 0.0
+        self._previous_stall_s = 0.0
+        self._measured_cpu_s = thread_time()
+
+    def measure(self) -> None:
+        """Record the CPU time since the last call, which includes at least one whole iteration."""
+        now_s = perf_counter()
+        cpu_s = thread_time()
+        if now_s > self._window_end_s:
+            self._previous_stall_s = self._stall_s
+            self._stall_s = 0.0
+            self._window_end_s = now_s + STALL_WINDOW_S
+
+        if self._measured_cpu_s is not None:
+            self._stall_s = max(self._stall_s, cpu_s - self._measured_cpu_s)
+        self._measured_cpu_s = cpu_s
+        if self.on_measured is not None:
+            self.on_measured(cpu_s)
 
 
 class Priority(IntEnum):

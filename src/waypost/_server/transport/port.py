@@ -18,8 +18,13 @@ from typing import Final, cast
 
 from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.transport.handshake_queue import HandshakeQueue
-from waypost._server.transport.tls_listener import BACKLOG, Rank, TlsListener, listen_on_loopback
+from waypost._server.transport.tls_listener import (
+    BACKLOG,
+    HandshakeQueue,
+    Rank,
+    TlsListener,
+    listen_on_loopback,
+)
 
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
 """The maximum amount of data to buffer for a connection that has no handler yet.

@@ -54,8 +54,8 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.features.agents import machine_checks
 from waypost._server.listeners import ListenerContext
 from waypost._server.registry.auth.limits import UNFINISHED, WATCHED
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT, TIME_SLICE_S, Scheduler
-from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded, Unavailable
 

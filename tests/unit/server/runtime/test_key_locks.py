@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from waypost._server.runtime.key_locks import KeyLocks
+from waypost._server.runtime.locks import KeyLocks
 
 
 @pytest.mark.parametrize("has_turn", [False, True])

@@ -105,7 +105,7 @@ def test_turn_lasts_until_the_time_is_up() -> None:
 
 async def test_longest_stall_is_measured_in_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     slices, cpu_s = scheduler(), 100.0
-    monkeypatch.setattr("waypost._server.runtime.stall_meter.thread_time", lambda: cpu_s)
+    monkeypatch.setattr("waypost._server.runtime.scheduler.thread_time", lambda: cpu_s)
     slices.stall_meter.reset()
     for iteration_s in (0.25, 0.5, 0.125):
         cpu_s += iteration_s

@@ -8,8 +8,7 @@ from collections.abc import Callable, Hashable, Iterator
 import pytest
 
 from waypost._server.transport import tls_listener
-from waypost._server.transport.handshake_queue import HandshakeQueue
-from waypost._server.transport.tls_listener import TlsListener, listen
+from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 
 CLIENT_HELLO = b"\x16\x03\x01\x00\x01\x01"
 

@@ -13,8 +13,13 @@ from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.transport.fd_limits import Files
-from waypost._server.transport.handshake_queue import HandshakeQueue
-from waypost._server.transport.tls_listener import BACKLOG, TlsListener, listen, listen_on_loopback
+from waypost._server.transport.tls_listener import (
+    BACKLOG,
+    HandshakeQueue,
+    TlsListener,
+    listen,
+    listen_on_loopback,
+)
 from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.api.http")

@@ -30,8 +30,8 @@ from waypost._net.os_errors import failure_reason
 from waypost._probes.dialing import NotDialled
 from waypost._protocol.native.provider_wire import Verified
 from waypost._server.registry.sessions.port_evidence import PortState
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
 from waypost._server.transport.dialer import Dialer
 from waypost.model import NO_PORT, Instance, InstanceKey

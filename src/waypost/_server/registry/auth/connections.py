@@ -19,7 +19,7 @@ from typing import Final, cast
 
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import ANYONE
-from waypost._server.pki.node_contexts import fingerprint_of
+from waypost._server.pki.node_keys import fingerprint_of
 from waypost._server.registry.auth.access_warnings import AccessWarnings
 from waypost._server.registry.auth.account_table import AccountTable
 from waypost._server.registry.auth.authentication import check_plaintext, find_principal

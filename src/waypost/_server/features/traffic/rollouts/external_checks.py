@@ -18,8 +18,8 @@ from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.decisions import current_status
 from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.registry.node import Node
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 

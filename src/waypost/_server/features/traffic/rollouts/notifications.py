@@ -27,8 +27,8 @@ from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import in_slices
+from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.runtime.slots import Slots
 from waypost._server.tenants import SharedLimit
 from waypost.errors import WaypostError
 from waypost.model import Revision, ServiceName
