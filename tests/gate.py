@@ -46,6 +46,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_tutorial_rejects_a_release_and_alerts_without_a_failed_call",
     ),
     "system/docs/test_tutorial.py": (
+        "test_readme_calls_a_service_that_registers_through_the_consul_api",
         "test_readme_sets_a_policy_and_calls_from_node",
         "test_readme_token_allows_only_the_named_services",
         "test_chinese_tutorial_has_the_same_steps",

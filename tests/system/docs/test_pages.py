@@ -32,6 +32,7 @@ NEEDS = {
     "eureka.md": ("eureka",),
     "migrate.md": ("consul", "sync"),
     "nacos.md": ("nacos",),
+    "other-registries.md": ("consul",),
     "xds.md": ("xds",),
 }
 """The extensions that the examples of a page use."""
@@ -95,8 +96,8 @@ def test_no_text_suggests_installing_from_a_package_index() -> None:
     assert [str(path) for path in sources if command.search(path.read_text())] == []
 
 
-def test_home_page_example_works(tmp_path: Path) -> None:
-    page = (ROOT / "docs/index.md").read_text()
+def test_first_application_works(tmp_path: Path) -> None:
+    page = (ROOT / "docs/applications.md").read_text()
     for name, code in re.findall(r'(?s)```\w+ title="(\S+)"\n(.*?)```', page):
         (tmp_path / name).write_text(code)
     commands = re.findall(r"(?m)^waypost up .*", page)

@@ -9,13 +9,21 @@ from tests.support.paths import ROOT
 README = (ROOT / "README.md").read_text()
 
 
-def test_examples_import_nothing_from_waypost() -> None:
-    for path in ROOT / "README.md", *ROOT.glob("examples/shop/*.py"):
-        assert not re.search(r"(?m)^ *(import|from) waypost", path.read_text()), path
+def test_example_applications_import_nothing_from_waypost() -> None:
+    _, application = README.split("\n## Run an application\n")
+
+    for text in application, *(path.read_text() for path in ROOT.glob("examples/shop/*.py")):
+        assert not re.search(r"(?m)^ *(import|from) waypost", text), text
+
+
+def test_smallest_use_is_the_tested_example_of_the_guide() -> None:
+    example, *_ = re.findall(r"(?ms)^```python\n.*?^```", README)
+
+    assert example in (ROOT / "docs/integrations/python-client.md").read_text()
 
 
 def test_chinese_readme_has_the_same_commands() -> None:
-    code = re.compile(r"(?ms)^```(?:sh|js|toml)\n.*?^```|`waypost (?:allow|apply) .*?`")
+    code = re.compile(r"(?ms)^```(?:sh|js|toml|python)\n.*?^```|`waypost (?:allow|apply) .*?`")
 
     assert code.findall((ROOT / "README.zh.md").read_text()) == code.findall(README)
 
@@ -25,7 +33,7 @@ def test_production_commands_match_the_tested_guides() -> None:
         lines = re.findall(r"^(?:\$ )?(waypost [^#\n]*)", text, re.MULTILINE)
         return {line.strip() for line in lines}
 
-    _, production = README.split("## Run it in production")
+    production = README.partition("### Run it in production")[2].partition("\n## ")[0]
     guides = "".join(page.read_text() for page in (ROOT / "docs/how-to").glob("*.md"))
 
     assert commands(production)

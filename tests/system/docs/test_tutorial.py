@@ -183,6 +183,16 @@ def test_readme_sets_a_policy_and_calls_from_node(tmp_path: Path) -> None:
     assert "round_robin" in output
 
 
+@pytest.mark.needs("consul")
+def test_readme_calls_a_service_that_registers_through_the_consul_api(tmp_path: Path) -> None:
+    [script] = re.findall(r"(?ms)^```sh\n(waypost serve --with consul.*?)^```", README)
+
+    output = _run([script], tmp_path)
+
+    assert '"Service":"orders"' in output
+    assert "Directory listing" in output
+
+
 def test_readme_token_allows_only_the_named_services(tmp_path: Path) -> None:
     _save_files_of_the_readme(tmp_path)
     script = """

@@ -76,10 +76,10 @@ def test_imitation_of_macos_is_active(machine: Machine) -> None:
 @pytest.mark.parametrize("system", sorted({SYSTEM, sys.platform}))
 def test_readme_example_works_unchanged(machine: Machine) -> None:
     readme = (ROOT / "README.md").read_text("utf-8")
-    [call] = re.findall(r"^waypost (run .*)", readme, re.MULTILINE)
+    [call] = re.findall(r"^waypost (run -- .*)", readme, re.MULTILINE)
     [without_node] = re.findall(r"(?s)# services.toml\n(.*?)\[services.web", readme)
     (machine.directory / "services.toml").write_text(without_node)
-    provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
+    _, provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
     (machine.directory / "orders.py").write_text(provider)
     (machine.directory / "call.py").write_text(consumer)
     programs = [str(Path(sys.executable).parent), sysconfig.get_path("scripts")]
