@@ -6,7 +6,6 @@ is ended with ``TerminateProcess`` receives no event, and cannot drain.
 """
 
 import atexit
-import ctypes
 import sys
 from collections.abc import Callable
 
@@ -18,6 +17,8 @@ def before_console_event(drain: Callable[[], None]) -> None:
     has reached all of them. Any thread may call this function.
     """
     if sys.platform == "win32":
+        import ctypes
+
         seen: set[int] = set()
 
         @ctypes.WINFUNCTYPE(ctypes.c_int, ctypes.c_ulong)
