@@ -19,13 +19,11 @@ from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.applications import ApplicationOperations
-from waypost._server.features.checks.expired_ports import ExpiredPorts
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
-from waypost._server.features.checks.silent_ports import SilentPorts
-from waypost._server.features.checks.takeovers.guard import TakeoverGuard
-from waypost._server.features.checks.webhooks import Webhooks
+from waypost._server.features.checks.silent_ports import ExpiredPorts, SilentPorts
+from waypost._server.features.checks.takeovers import TakeoverGuard
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.call_faults import CallFaults
 from waypost._server.features.diagnostics.disk_space import DiskSpace
@@ -40,14 +38,14 @@ from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.standings import Standings
-from waypost._server.features.traffic.addresses import AddressIndexes
-from waypost._server.features.traffic.attempts import AttemptReports
+from waypost._server.features.traffic.gateway_reports import AddressIndexes, AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.notifications import Notifications
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
 from waypost._server.features.traffic.routing import RoutingOperations
+from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.dialer import Dialer
 

@@ -31,7 +31,7 @@ from waypost._protocol.native.commands import Attach, Deregister, Register, SetH
 from waypost._protocol.native.frames import encode_frame
 from waypost._server.api.native.framed_connection import LINGER_S
 from waypost._server.catalog.history import EntryChanges
-from waypost._server.features.traffic.addresses import INDEX_MS
+from waypost._server.features.traffic.gateway_reports import INDEX_MS
 from waypost.model import Instance, Query
 
 KINDS = sorted(FRAME_KINDS.values())

@@ -24,7 +24,7 @@ from waypost._protocol.native.commands import Command, PutInvite
 from waypost._server.app import Server
 from waypost._server.cluster.directory_identity import member_identity
 from waypost._server.config import NATIVE_PORT
-from waypost._server.features.access.security_mode import INVITE_MS
+from waypost._server.features.access.identities import INVITE_MS
 from waypost._server.pki.cluster_secret import generate_invite
 from waypost._server.pki.node_keys import secret_path
 from waypost._server.registry.auth.principals import OperatorPrincipal

@@ -13,7 +13,7 @@ from waypost._compat.xds.messages import client_of, namespace_in
 from waypost._compat.xds.names import full_resource, service_of
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import TrafficReport, TrafficSource
-from waypost._server.features.traffic.addresses import ServiceAddresses
+from waypost._server.features.traffic.gateway_reports import ServiceAddresses
 from waypost._server.runtime.chunking import Steps
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX

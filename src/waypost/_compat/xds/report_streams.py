@@ -31,7 +31,7 @@ from waypost._compat.xds.report_budget import ReportBudget
 from waypost._compat.xds.report_reader import ReportReader
 from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX, REPORT_BYTES_MAX
 from waypost._server.features.container import Features
-from waypost._server.features.traffic.addresses import ServiceAddresses
+from waypost._server.features.traffic.gateway_reports import ServiceAddresses
 from waypost._server.features.traffic.reports import may_report
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import identity_name

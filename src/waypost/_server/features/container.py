@@ -17,8 +17,7 @@ from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.standings import Standings
-from waypost._server.features.traffic.addresses import AddressIndexes
-from waypost._server.features.traffic.attempts import AttemptReports
+from waypost._server.features.traffic.gateway_reports import AddressIndexes, AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations

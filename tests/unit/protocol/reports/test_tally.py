@@ -5,7 +5,7 @@ import pytest
 from waypost._protocol.reports.attempt_keys import FAILED, UNTIMED
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import ROWS_PER_REPORT_MAX, CallCounts, Counts, bucket_of
-from waypost._server.features.traffic.report_validation import validate_report
+from waypost._server.features.traffic.report_limits import validate_report
 from waypost.errors import Invalid
 
 

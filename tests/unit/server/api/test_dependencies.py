@@ -9,7 +9,7 @@ from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import TrafficSource
-from waypost._server.features.traffic.attempt_history import RETAINED_S
+from waypost._server.features.traffic.instance_faults import RETAINED_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -27,7 +27,7 @@ from waypost._protocol.native.diagnostics import ServiceTraffic
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost._protocol.routing.rollouts import VersionShare
-from waypost._server.features.traffic.series import SLOT_S
+from waypost._server.features.traffic.slots import SLOT_S
 from waypost.model import Instance
 
 pytestmark = pytest.mark.slow

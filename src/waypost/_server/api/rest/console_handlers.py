@@ -27,12 +27,12 @@ from waypost._server.api.rest.field_types import Pairs
 from waypost._server.api.rest.handlers import conditions_of, json_response
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.features.access.identities import TokenView
-from waypost._server.features.diagnostics.failures import failures_of
+from waypost._server.features.diagnostics.explanations import failures_of
 from waypost._server.features.diagnostics.history import NOW_MS
-from waypost._server.features.diagnostics.namespace_status import status_in
 from waypost._server.features.diagnostics.operations import NAMESPACES_MAX
-from waypost._server.features.diagnostics.ranking import ORDERS
 from waypost._server.features.diagnostics.search import search
+from waypost._server.features.diagnostics.service_list import ORDERS
+from waypost._server.features.diagnostics.visibility import status_in
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import json_array

@@ -43,9 +43,9 @@ from waypost._server.api.rest.openapi import Access, Operation, Parameter
 from waypost._server.api.rest.streams import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost._server.catalog.incarnations import INCARNATION_MAX
 from waypost._server.features.diagnostics.dependencies import Graph, SampledCalls
+from waypost._server.features.diagnostics.history import Releases
 from waypost._server.features.diagnostics.operations import ClusterReport, ConsensusReport
-from waypost._server.features.diagnostics.ranking import ORDERS
-from waypost._server.features.diagnostics.releases import Releases
+from waypost._server.features.diagnostics.service_list import ORDERS
 from waypost.model._names import NAMESPACE_PATTERN
 
 SERVICES_PATH: Final = "/api/v1/services"

@@ -5,11 +5,22 @@ need the network, and writes nothing to the log if nothing would change.
 
 An *entry* is one declared service, worker, job, identity or trust rule. A *source* is a named set
 of files that declares entries, and the *applicant* is the identity that applies them.
+
+Show the stored configuration, without its secrets, for an export or a diff.
+
+An *entry* is one declared service, worker, job, identity or trust rule. Its *source* is the named
+set of files that declares it. The *applicant* is the identity that sends the request.
+
+The warnings that ``waypost apply`` and ``waypost diff`` show for a configuration.
+
+A *source* is a named set of files that declares entries, such as services and identities. The
+*applicant* is the identity that applies them.
 """
 
+import asyncio
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -23,6 +34,7 @@ from waypost._protocol.native.configuration import (
     validate_header,
 )
 from waypost._protocol.native.declarations import (
+    NAMED_KINDS,
     WEBHOOKS,
     DeclaredService,
     Entry,
@@ -30,31 +42,157 @@ from waypost._protocol.native.declarations import (
     EntryKey,
     key_text,
 )
-from waypost._server.catalog.declarations import Applicant, applicant_of, plan
+from waypost._protocol.routing.rollouts import HOW_TO_REPORT
+from waypost._server.catalog.declarations import (
+    Applicant,
+    applicant_of,
+    plan,
+    stored_entry,
+    stored_keys,
+)
 from waypost._server.catalog.service_access import viewed_namespace
-from waypost._server.features.access.configuration_views import (
-    describe_changes,
-    export,
-    may_review,
-    shown_entry,
-    with_visible_identities,
-)
-from waypost._server.features.access.configuration_warnings import (
-    evidence_warnings,
-    follow_up_warnings,
-    prune_warnings,
-)
+from waypost._server.catalog.state import Catalog
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.service_certificates import require_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
-from waypost._server.features.checks.webhooks import Webhooks
+from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, visible_identities
+from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.writes.errors import error_of, unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import ServiceName
+from waypost.model import ServiceName, namespace_of
+
+_WITH_MTLS: Final = DeclaredService(mtls="enforced")
+"""A ``wanted`` entry that makes ``shown_entry`` include the ``mtls`` setting of a service."""
+
+
+async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> ConfigurationResult:
+    """Return the stored entries that an applicant may read. The namespace "" selects all."""
+    changes = list[EntryChange]()
+    entries = dict[EntryKey, Entry]()
+    async for key in cooperatively(stored_keys(catalog)):
+        kind, name = key
+        source = catalog.declarations.sources.get(key)
+        is_selected = (
+            not namespace
+            or (kind in NAMED_KINDS and namespace_of(name) == namespace)
+            # Applying the export with --prune would otherwise remove the entry.
+            or (source is not None and source.namespace == namespace)
+        )
+        if not is_selected or not applicant.may_read(key):
+            continue
+
+        # Export the ``mtls`` setting only for the services that enforce mutual TLS.
+        wanted = _WITH_MTLS if name in catalog.enforced else None
+        if entry := shown_entry(catalog, key, wanted):
+            changes.append(EntryChange(kind, name, "keep", source))
+            entries[key] = entry
+
+    warnings = [
+        f"The service {name!r} enforces mutual TLS, but is not declared. To keep that in a "
+        'file, declare it with mtls = "enforced".'
+        async for name in cooperatively(list(catalog.enforced))
+        if name not in catalog.declarations.services
+        and namespace in ("", namespace_of(name))
+        and applicant.may_read(("services", name))
+    ]
+    return ConfigurationResult(changes, Apply(source="").with_entries(entries), warnings)
+
+
+def describe_changes(
+    catalog: Catalog, command: Apply, changes: list[EntryChange]
+) -> ConfigurationResult:
+    """Return the planned changes, with the stored values of the entries that they affect."""
+    wanted = command.entries()
+    entries = dict[EntryKey, Entry]()
+    for change in changes:
+        if change.action == "keep":
+            continue
+        if entry := shown_entry(catalog, change.key, wanted.get(change.key)):
+            entries[change.key] = entry
+    return ConfigurationResult(changes, Apply(source="").with_entries(entries))
+
+
+def shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry | None:
+    """Return a stored entry without its secrets, or None if it does not exist.
+
+    A service includes its ``mtls`` setting only if the ``wanted`` entry has one too.
+    """
+    entry = stored_entry(catalog, key, wanted)
+    return entry.without_secrets if isinstance(entry, DeclaredService) else entry
+
+
+def may_review(catalog: Catalog, viewer: Applicant, key: EntryKey, wanted: Entry | None) -> bool:
+    """Return True if a viewer with a namespace may compare an entry with the stored one."""
+    kind, _ = key
+    if kind != "identities":
+        return viewer.may_read(key)
+    entries = wanted, stored_entry(catalog, key, wanted)
+    namespace = viewer.grants.namespace
+    return all(entry.namespace == namespace for entry in entries if isinstance(entry, Grants))
+
+
+def with_visible_identities(
+    result: ConfigurationResult, visible: VisibleIdentities
+) -> ConfigurationResult:
+    """Hide the owners of entries, and the names in grants, that the applicant may not see."""
+    changes = [
+        change
+        if change.owner is None or visible.shows(change.owner.identity)
+        else replace(change, owner=replace(change.owner, identity=HIDDEN))
+        for change in result.changes
+    ]
+    grants = {name: visible.grants_of(each) for name, each in result.stored.identities.items()}
+    return replace(result, changes=changes, stored=replace(result.stored, identities=grants))
+
+
+def evidence_warnings(
+    command: Apply, callers_of: Callable[[ServiceName], Sequence[str]]
+) -> list[str]:
+    """Warn about each service whose rollouts need the reports of callers, although it has none."""
+    return [
+        f"No caller of {name!r} has reported calls. Until one does, require_evidence rejects "
+        f"every new version. {HOW_TO_REPORT}"
+        for name, service in command.services.items()
+        if service.rollout and service.rollout.require_evidence and not callers_of(name)
+    ]
+
+
+def prune_warnings(catalog: Catalog, configuration: Apply, applicant: Applicant) -> list[str]:
+    """Warn if a prune leaves identities behind, because only an admin may remove them."""
+    if applicant.grants.admin or not configuration.prunes:
+        return []
+
+    warning = "An identity that is no longer in the files keeps its grants. Let an admin prune."
+    for (kind, name), source in catalog.declarations.sources.items():
+        is_own_identity = kind == "identities" and source.name == configuration.source
+        if is_own_identity and name not in configuration.identities:
+            return [warning]
+    return []
+
+
+async def follow_up_warnings(
+    issuers: TrustedIssuers, command: Apply, writes: list[EntryChange]
+) -> list[str]:
+    """Load the keys of the trust rules that were written, and list what the admin must still do."""
+    rules = [command.trust[change.name] for change in writes if change.kind == "trust"]
+    failures = await asyncio.gather(*map(issuers.load, rules))
+    warnings = [
+        f"The trust rule {rule.name!r} was saved, but the node cannot load its keys "
+        f"({failure}). Repair the issuer, or correct the rule."
+        for rule, failure in zip(rules, failures, strict=True)
+        if failure
+    ]
+
+    for change in writes:
+        is_new_identity = change.kind == "identities" and change.action == "add"
+        if is_new_identity and change.name not in WITHOUT_TOKEN:
+            name = change.name
+            warnings.append(f"The identity {name!r} has no token yet. Run 'waypost rotate {name}'.")
+    return warnings
 
 
 class _Plan(NamedTuple):

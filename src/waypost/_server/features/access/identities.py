@@ -8,6 +8,20 @@ Requests that change the security mode or the cluster secret are passed on to ``
 
 While an open registry has no admin, any client may call these operations. This is how the first
 admin is created.
+
+Convert the access requests of admins to commands, authorize them and commit them.
+
+Change the registry's security mode, and manage the cluster secret.
+
+There are three security modes:
+
+- In *open* mode, nobody has to authenticate.
+- In *mixed* mode, the nodes authenticate each other with the cluster secret.
+- In *enforced* mode, the grants also limit every client.
+
+A node has a *fingerprint* if the cluster has a secret. A registry is *reopened* if it has a secret,
+but has returned to open mode. An *operator* has authenticated with the secret or through the Unix
+socket, and may do more than an admin with a token.
 """
 
 import asyncio
@@ -17,9 +31,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._protocol.access.credentials import WITHOUT_TOKEN
 from waypost._protocol.access.identities import IMPLIED, Grants, Identity
 from waypost._protocol.access.identity_validation import (
     validate_holder,
+    validate_identity,
     validate_identity_name,
 )
 from waypost._protocol.access.trust_rule_validation import validate_trust_rule
@@ -27,30 +43,31 @@ from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_n
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.native.admin_wire import AccessRequest, AccessState, Ended, IdentityView
 from waypost._protocol.native.commands import (
+    AddCredential,
     Command,
     DropTrustRule,
+    FinishRotation,
     ObtainToken,
     PurgeRevoked,
+    PutIdentity,
+    PutInvite,
     PutTrustRule,
+    Reopen,
+    RevokeIdentity,
+    RotateSecret,
+    Secure,
+    SetAccess,
 )
 from waypost._server.catalog.denials import denied
 from waypost._server.catalog.service_access import viewed_namespace
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
-from waypost._server.features.access.access_loss import Loss
-from waypost._server.features.access.admin_requests import (
-    SHA256_BYTES,
-    command_of,
-    commit,
-    require_operator,
-    revokes_built_in,
-)
 from waypost._server.features.access.audit_excerpt import excerpt
-from waypost._server.features.access.in_use import InUseCheck
-from waypost._server.features.access.security_mode import SecurityMode
+from waypost._server.features.access.in_use import InUseCheck, Loss
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
+    OperatorPrincipal,
     effective_identity,
     identity_grants,
     visible_identities,
@@ -62,9 +79,167 @@ from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, shortened
 
+SHA256_BYTES: Final = 32
+
+INVITE_MS: Final = 3_600_000
+"""The lifetime of an invite.
+
+One hour is long enough to set up a machine, and short enough to limit the risk of a leaked invite.
+"""
+
 _ONE_MINUTE_MS: Final = 60_000
 _CATCH_UP_S: Final = 1.0
 """How long a listing waits for the quorum before it shows what this node knows."""
+
+
+async def commit(registry: NodeRegistry, *commands: Command) -> int:
+    """Write commands to the log, and return their highest outcome. Raise if one is refused."""
+    done = await registry.write_setting(list(commands))
+    return max(map(unwrap, done.outcomes))
+
+
+def require_operator(what: str) -> None:
+    """Raise ``Denied`` unless the principal has used the cluster secret or the Unix socket."""
+    if not isinstance(PRINCIPAL.get(), OperatorPrincipal):
+        raise Denied(
+            f"A token is not sufficient to {what}. Use --secret-file FILE, or --data-dir DIR on a "
+            "node's machine."
+        )
+
+
+def revokes_built_in(request: AccessRequest) -> bool:
+    """Return True if the request revokes a built-in identity.
+
+    Deleting a built-in identity would restore its default grants. It is therefore revoked by
+    replacing its grants with an empty set.
+    """
+    return request.operation == "revoke" and request.name in IMPLIED
+
+
+def command_of(request: AccessRequest, *, has_operators: bool) -> Command:
+    """Validate an allow, rotate or revoke request and convert it to a command.
+
+    ``has_operators`` is True if the cluster has a secret, which gives access without any admin.
+    """
+    # A workload's identity is named NAME@RULE. An admin may revoke it, but not create or change it.
+    revokes_workload = request.operation == "revoke" and rule_name_of(request.name)
+    if not revokes_workload:
+        validate_identity_name(request.name)
+    if revokes_built_in(request):
+        return PutIdentity(request.name, Grants(), sha256=b"", replaces=True)
+    if request.operation == "revoke":
+        return RevokeIdentity(request.name, has_operators)
+
+    has_wrong_length = len(request.sha256) not in (0, SHA256_BYTES)
+    has_needless_token = request.name in WITHOUT_TOKEN and request.sha256
+    if has_wrong_length or has_needless_token:
+        raise Invalid(
+            f"The sha256 field has {len(request.sha256)} bytes. Send the SHA-256 hash of the "
+            f"token, or leave the field empty for {' and '.join(map(repr, WITHOUT_TOKEN))}.",
+            field="sha256",
+        )
+    if request.ms < 0:
+        raise Invalid("The token lifetime must not be negative.", field="ms")
+
+    if request.operation == "rotate":
+        if not request.sha256:
+            raise Invalid("A rotation requires the SHA-256 hash of the new token.", field="sha256")
+        return AddCredential(request.name, request.sha256, request.ms)
+
+    if request.name in WITHOUT_TOKEN and request.ms:
+        raise Invalid("An identity without a token cannot expire. Omit the lifetime.", field="ms")
+    grants = validate_identity(request.name, request.grants)
+    return PutIdentity(
+        request.name,
+        grants,
+        sha256=request.sha256,
+        lifetime_ms=request.ms,
+        replaces=request.replaces,
+        previous=request.previous,
+    )
+
+
+class SecurityMode:
+    """The operations on the mode and the secret. The caller must check for admin rights."""
+
+    def __init__(self, registry: NodeRegistry, in_use: InUseCheck) -> None:
+        self._registry = registry
+        self._node = registry.node
+        self._in_use = in_use
+
+    async def secure(self, request: AccessRequest) -> list[str]:
+        """Change from open to mixed mode, and return the nodes that were sent the secret."""
+        security = self._node.peers.security
+        await self._in_use.require_harmless(Secure(self._node.fingerprint), anyway=request.anyway)
+        return await security.secure(may_send=request.sends_secret)
+
+    async def enforce(self, request: AccessRequest) -> None:
+        """Change to enforced mode. If other nodes can join, the registry must be secured first."""
+        node = self._node
+        command = SetAccess(is_enforced=True, has_operators=bool(node.fingerprint))
+        is_unsecured = not node.fingerprint or node.catalog.trust.is_reopened
+        if is_unsecured and node.peers.are_possible and not node.catalog.identities.is_enforced:
+            raise Rejected(
+                "The nodes of this registry do not authenticate each other yet. Run 'waypost "
+                "secure' first."
+            )
+
+        await self._in_use.require_harmless(command, anyway=request.anyway)
+        if not request.anyway and node.engine.status.engine == "etcd":
+            await node.engine.require_private_log()
+        await commit(self._registry, command)
+
+    async def lower(self, request: AccessRequest) -> None:
+        """Change from enforced to mixed mode, or from mixed to open mode.
+
+        A registry without a cluster secret has no mixed mode, so it becomes open at once.
+        """
+        node = self._node
+        if not node.fingerprint:
+            await commit(self._registry, SetAccess(is_enforced=False))
+            return
+        require_operator("lower the security mode")
+
+        if node.catalog.enforced and not request.anyway:
+            raise Rejected(
+                f"Mutual TLS is enforced for {shortened(', '.join(node.catalog.enforced), 200)}, "
+                "and any client without a token could then end that. Run 'waypost mtls SERVICE "
+                "--back' first, or pass --anyway."
+            )
+
+        if node.catalog.mode == "enforced":
+            # A registry that was enforced from its start has never recorded ``Secure``, and would
+            # skip mixed mode without it.
+            await commit(self._registry, SetAccess(is_enforced=False), Secure(node.fingerprint))
+        else:
+            await commit(self._registry, Reopen())
+
+    async def manage_secret(self, request: AccessRequest) -> list[str]:
+        """Invite a node, or begin or finish a rotation. Return the nodes that got a new secret."""
+        security = self._node.peers.security
+        if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
+            raise Rejected(
+                "This registry does not use a cluster secret. Run 'waypost secure' first."
+            )
+        # In open mode, any client can make itself an admin, so admin rights are not sufficient
+        # here.
+        if self._node.catalog.mode == "open":
+            require_operator("share the secret of an open registry")
+
+        if request.operation == "rotate-secret":
+            # This command is never committed. It only serves to find the clients of the old secret.
+            trial = RotateSecret(
+                fingerprint="", previous=self._node.fingerprint, node_keys=(), epoch=0
+            )
+            await self._in_use.require_harmless(trial, anyway=request.anyway)
+            return await security.rotate(request.secret, request.without, request.learners)
+        if request.operation == "invite":
+            security.require_joinable()
+            await commit(self._registry, PutInvite(request.sha256, request.name, INVITE_MS))
+        else:  # "finish-rotation"
+            await self._in_use.require_harmless(FinishRotation(), anyway=request.anyway)
+            await commit(self._registry, FinishRotation())
+        return []
 
 
 class TokenView(msgspec.Struct, frozen=True):

@@ -12,28 +12,65 @@ loss is then compared with four groups of clients (see ``loss_effects``):
 
 The result has one line of text for each affected client. It names the clients of all tenants, so
 only admins and viewers may receive it.
+
+Compute the access that an admin's command would take away.
+
+There is no rule per command. The command is applied to a copy of the access tables, and the copy is
+compared with the original. A *fingerprint* is derived from the cluster secret, and lets clients
+recognize the registry.
+
+Describe what would happen to a client if an admin's change took away some access.
+
+An *effect* is the end of a sentence about the client, such as "would be revoked". It is "" if
+nothing would happen. A *need* is a permission that a client has used. It consists of an action and
+a name, such as resolving the service "orders" (see ``auth.needs``). An action is a pair of a
+request kind and the verb that describes it in messages.
 """
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import astuple
 
-from waypost._protocol.native.commands import Apply, Command
+from waypost._protocol.access.credentials import ANYONE, DNS, WITHOUT_TOKEN
+from waypost._protocol.access.identities import (
+    IMPLIED,
+    OPERATOR,
+    Grants,
+    Identity,
+    covers_service,
+    may_register,
+)
+from waypost._protocol.access.key_names import quoted_key
+from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._protocol.native.commands import (
+    Apply,
+    CloseLockSession,
+    Command,
+    DropKey,
+    ReadKey,
+    Refused,
+)
 from waypost._protocol.native.declarations import EntryChange
 from waypost._protocol.native.wire import encode
+from waypost._server.catalog.apply import COMMANDS
+from waypost._server.catalog.history import Author
+from waypost._server.catalog.permissions import may
+from waypost._server.catalog.request_permissions import may_request
 from waypost._server.catalog.session_ids import session_of
+from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
-from waypost._server.features.access.access_loss import Loss, loss_of
-from waypost._server.features.access.loss_effects import LossEffects
 from waypost._server.registry.auth import needs
+from waypost._server.registry.auth.dns_needs import is_dns_local_only
 from waypost._server.registry.auth.needs import Need
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
-from waypost._server.registry.auth.seen_clients import RECENT_S, SeenClient, first_lines
+from waypost._server.registry.auth.seen_clients import NO_TLS, RECENT_S, SeenClient, first_lines
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected, Unavailable
 
@@ -42,6 +79,261 @@ RECONNECT_S: Final = 10
 
 A client notices a silent node and completes its longest backoff within this time.
 """
+
+
+class GrantChange(NamedTuple):
+    """The grants of one identity before and after a change."""
+
+    before: Grants
+    after: Grants | None
+    """None if the change removes the identity."""
+
+
+class Loss(msgspec.Struct, frozen=True):
+    """The access that a change takes away."""
+
+    grants: dict[str, GrantChange] = {}
+    """The change of each identity that loses any grant, by name."""
+    tokens: dict[bytes, str] = {}
+    """The identity of each token that ends, by the hash of the token."""
+    fingerprint: str = ""
+    """The previous fingerprint if the change ends its validity, or else ""."""
+    ends_secret: bool = False
+    """Whether the change replaces the cluster secret."""
+    new_mode: str = ""
+    """The security mode after the change, or "" if it stays the same."""
+    closes_dns: bool = False
+    """Whether the nodes stop answering the DNS queries of other machines."""
+
+
+def loss_of(before: Catalog, command: Command) -> Loss:
+    """Return the access that an admin's command would take away, without changing the catalog."""
+    after = _copy_access(before)
+    after.services.author = Author("", OPERATOR, "")
+    apply = COMMANDS[type(command)]
+    if isinstance(apply(after, command), Refused):
+        return Loss()  # The write will report the reason.
+
+    ended_tokens = {
+        sha256: name
+        for sha256, name in before.identities.by_token_hash.items()
+        if sha256 not in after.identities.by_token_hash
+    }
+    # ``trust.previous`` is the previous fingerprint while the secret is being rotated, or else "".
+    was_rotating = bool(before.trust.previous)
+    is_rotating = bool(after.trust.previous)
+    finishes_rotation = was_rotating and not is_rotating
+    starts_rotation = is_rotating and not was_rotating
+    return Loss(
+        grants=_reduced_grants(before, after),
+        tokens=ended_tokens,
+        fingerprint=before.trust.previous if finishes_rotation else "",
+        ends_secret=starts_rotation,
+        new_mode="" if after.mode == before.mode else after.mode,
+        closes_dns=is_dns_local_only(after) and not is_dns_local_only(before),
+    )
+
+
+def _reduced_grants(before: Catalog, after: Catalog) -> dict[str, GrantChange]:
+    """Return the identities that lose any grant between two catalogs."""
+    old = before.identities.by_name
+    new = after.identities.by_name
+    is_same_mode = after.mode == before.mode
+
+    changes = dict[str, GrantChange]()
+    for name in {DNS, *old}:  # The identity of DNS clients exists even if it is not stored.
+        if is_same_mode and old.get(name) is new.get(name):
+            continue
+        old_grants = _grants_in(before, name)
+        new_grants = _grants_in(after, name)
+        if old_grants is None:
+            continue
+        if new_grants is None or not _includes(new_grants, old_grants):
+            changes[name] = GrantChange(old_grants, new_grants)
+    return changes
+
+
+def _copy_access(catalog: Catalog) -> Catalog:
+    """Return a catalog that has only copies of the tables that decide on access."""
+    copy = Catalog(version=catalog.version)
+    copy.now_ms = catalog.now_ms
+    copy.serial = catalog.serial
+    copy.trust = catalog.trust
+    copy.identities = catalog.identities.copy()
+    copy.declarations.sources = dict(catalog.declarations.sources)
+    copy.declarations.services = dict(catalog.declarations.services)
+    copy.declarations.workers = dict(catalog.declarations.workers)
+    copy.declarations.jobs = dict(catalog.declarations.jobs)
+    copy.enforced = dict(catalog.enforced)
+    return copy
+
+
+def _grants_in(catalog: Catalog, name: str) -> Grants | None:
+    """Return the grants that limit an identity in the catalog's mode, or None if it is gone."""
+    identity = catalog.identities.by_name.get(name) or IMPLIED.get(name)
+    if identity is None or identity.is_revoked:
+        return None
+
+    is_unrestricted = catalog.mode == "open" or (catalog.mode == "mixed" and name in WITHOUT_TOKEN)
+    if is_unrestricted:
+        return Grants(admin=True, namespace=identity.grants.namespace)
+    return identity.grants
+
+
+def _includes(new: Grants, old: Grants) -> bool:
+    """Return True if the new grants have the namespace, patterns and roles of the old ones."""
+    if new.namespace != old.namespace:
+        return False
+
+    for new_field, old_field in zip(astuple(new), astuple(old), strict=True):
+        if isinstance(old_field, str):
+            continue  # The namespace, which was compared above
+        if isinstance(old_field, bool):  # A role
+            is_included = new_field or not old_field
+        else:  # A collection of patterns
+            is_included = set(new_field) >= set(old_field)
+        if not is_included:
+            return False
+    return True
+
+
+class LossEffects:
+    """Finds the effects of one loss of access on the clients of this node."""
+
+    def __init__(self, registry: NodeRegistry, loss: Loss) -> None:
+        self._registry = registry
+        self._node = registry.node
+        self._clients = registry.connection_tracker.clients
+        self._loss = loss
+        self._lost_needs: dict[tuple[str, Need], bool] = {}
+        """The cached results of ``_is_lost``, because many clients share an identity."""
+
+    def on_client(self, client: SeenClient) -> str:
+        """Return the first effect on a client, or "" if there is none."""
+        return (
+            self._of_new_mode(client)
+            or self._of_ended_credential(client)
+            or self._of_reduced_grants(client)
+        )
+
+    def on_identity(self, identity: str, used: list[Need]) -> str:
+        """Return the first effect on an identity that loses grants and has the needs ``used``."""
+        before, after = self._loss.grants[identity]
+        if after is None:
+            return "would be revoked"
+        # The client's names would stand for other services and keys, whatever the grants allow.
+        if before.namespace != after.namespace:
+            return "would move to another namespace"
+
+        for need in used:
+            if (identity, need) not in self._lost_needs:
+                self._lost_needs[identity, need] = self._is_lost(identity, need)
+            if self._lost_needs[identity, need]:
+                return _describe_lost(need)
+        return ""
+
+    def _of_new_mode(self, client: SeenClient) -> str:
+        """Return an effect if the new security mode would refuse the client's connection."""
+        new_mode = self._loss.new_mode
+        is_unsecured = new_mode == "enforced" and self._clients.is_unsecured(client)
+        # Both "mixed" and "enforced" mode require TLS. The value is "" if the mode stays the same.
+        lacks_tls = new_mode and client.insecure_reason == NO_TLS
+        if not (is_unsecured or lacks_tls):
+            return ""
+
+        # A client without a token gets the grants of ANYONE. Whether they suffice is unknown,
+        # because the needs of such a client are not recorded before the grants are enforced.
+        if client.identity == ANYONE and ANYONE in self._node.catalog.identities.by_name:
+            return f"would be refused, unless it has TLS and the grants of {ANYONE!r} suffice"
+        return "would be refused"
+
+    def _of_ended_credential(self, client: SeenClient) -> str:
+        """Return an effect if the client uses a fingerprint, secret or token that ends."""
+        loss = self._loss
+        if loss.fingerprint and client.fingerprint == loss.fingerprint:
+            return "uses the previous fingerprint"
+        if loss.ends_secret and client.identity == OPERATOR:
+            return "uses the cluster secret"
+        if client.token_hash not in loss.tokens:
+            return ""
+
+        change = loss.grants.get(client.identity)
+        is_revoked = change is not None and change.after is None
+        logs_in_with_jwt = bool(rule_name_of(client.identity))
+        if logs_in_with_jwt and not is_revoked:
+            # Only the claims of the old rule are stored, so the next login cannot be predicted.
+            return "would need a new login, which fails unless a rule accepts its JWT"
+        return "uses a token that ends"
+
+    def _of_reduced_grants(self, client: SeenClient) -> str:
+        """Return an effect if the client has used a grant that its identity loses."""
+        if client.identity not in self._loss.grants or client.needs is None:
+            return ""
+
+        used = client.needs.all()
+        if effect := self.on_identity(client.identity, used):
+            return effect
+        before, after = self._loss.grants[client.identity]
+        return self._lost_call(used, before, after or Grants())
+
+    def _lost_call(self, used: list[Need], before: Grants, after: Grants) -> str:
+        """Return an effect if a client resolves a service whose mutual TLS would now refuse it."""
+        for action, service in used:
+            if action != needs.RESOLVE or service not in self._node.catalog.enforced:
+                continue
+            if covers_service(before.calls, service) and not covers_service(after.calls, service):
+                return f"could no longer call {service!r}"
+        return ""
+
+    def _is_lost(self, identity: str, need: Need) -> bool:
+        """Return True if an identity's grants allow a need before the loss, but not after it.
+
+        A need to list services or keys is lost if any existing one would no longer be visible.
+        """
+        action, name = need
+        all_sites = self._registry.unfiltered.across_sites()
+        parts: list[Need] = [need]
+        if action == needs.LIST:
+            parts = [(needs.RESOLVE, service) for service in all_sites.catalog.service_names()]
+        elif action == needs.READ_KEYS:
+            keys = [name, *(pair.key for pair in self._node.catalog.keys.under(name))]
+            parts = [(needs.READ_KEY, key) for key in keys]
+
+        old_grants, new_grants = self._loss.grants[identity]
+        before = FilteredCatalog(all_sites, Identity(identity, old_grants, generation=0))
+        after = FilteredCatalog(all_sites, Identity(identity, new_grants or Grants(), generation=0))
+        return any(not _allows(after, part) and _allows(before, part) for part in parts)
+
+
+def _describe_lost(need: Need) -> str:
+    action, name = need
+    _, verb = action
+    if action in (needs.READ_KEY, needs.READ_KEYS, needs.WRITE_KEY):
+        return f"could no longer {verb} {quoted_key(name)}".rstrip()
+    return f"could no longer {verb} {name!r}" if name else f"could no longer {verb}"
+
+
+def _allows(catalog: FilteredCatalog, need: Need) -> bool:
+    """Return True if the identity for which a catalog is filtered has the permission ``need``.
+
+    Permissions on keys and locks are defined for commands, so a sample command is tested for them.
+    """
+    identity = catalog.identity
+    action, name = need
+    match action:
+        case needs.RESOLVE:
+            return catalog.allows(name)
+        case needs.REGISTER:
+            return identity.grants.admin or may_register(identity.grants, name)
+        case needs.READ_KEY:
+            return may(identity, ReadKey(name))
+        case needs.WRITE_KEY:
+            return may(identity, DropKey(name))
+        case needs.LOCK:
+            return may(identity, CloseLockSession(name))
+        case _:
+            request_kind, _ = action
+            return may_request(identity, request_kind, name)
 
 
 class Findings(msgspec.Struct, frozen=True):

@@ -40,8 +40,12 @@ from waypost._server.catalog.enforcement import ENFORCED_MAX
 from waypost._server.catalog.service_access import may_inspect
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import calls_of
-from waypost._server.features.access.inbound_reports import RELAY_NS, InboundReports, Reported
-from waypost._server.features.access.protection_problems import ProtectionProblems
+from waypost._server.features.access.inbound_reports import (
+    RELAY_NS,
+    InboundReports,
+    ProtectionProblems,
+    Reported,
+)
 from waypost._server.features.access.service_certificates import require_secured
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

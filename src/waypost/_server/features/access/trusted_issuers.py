@@ -15,14 +15,42 @@ until up-to-date keys show that the older ones lack the key.
 
 The module ``issuers`` is imported only where it is used. It needs the JWT libraries, which load
 slowly and which most nodes never use. ``IssuerCache.begin_import`` loads it in a thread.
+
+Keep the keys of the trust rules' issuers loaded.
+
+Every node loads the keys in the background, so that it reports a broken issuer before a login
+fails, and has recent keys when an outage of the issuer begins.
+
+A rule's *key source* says where its keys come from. All rules with the same source share one
+``Issuer``.
+
+Choose among the trust rules that match the claims of one JWT.
+
+Several rules can match, because two clusters may use the same issuer name with different keys. The
+signing key normally shows which rule is meant. However, keys are public, so the key set of one rule
+may contain a copy of another rule's key. The choice therefore follows two principles:
+
+1. The oldest rule that has the signing key gets the login. A newer rule gets it only if all older
+   rules are known to lack that key.
+2. Once a newer rule has won in this way, it stays ahead of those older rules for that key. The log
+   records this as a *precedent* of the newer rule.
+
+For example, rule A is older than rule B, and only B has the key K. The first login with K must wait
+for A's current keys, to confirm that A lacks K. Later logins with K go to B directly, even if A's
+issuer is down or has copied K.
+
+A rule's ``since`` is the serial number at which it was added or last widened. A lower number means
+an older rule. No two rules have the same number, so a precedent also uses it to identify a rule.
 """
 
 import asyncio
-from collections.abc import Callable
+import hashlib
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from waypost._protocol.access.claims import select_claims
 from waypost._protocol.access.credentials import validate_jwt_size
@@ -33,20 +61,157 @@ from waypost._protocol.access.trust_rules import (
     match_claims,
     oldest_first,
 )
-from waypost._server.features.access.issuer_cache import IssuerCache
+from waypost._protocol.problems import NodeProblem, Severity
 from waypost._server.features.access.refusal_reasons import (
     InvalidClaim,
     NearMiss,
     RefusalLog,
     quoted,
 )
-from waypost._server.features.access.rule_choice import Candidate, Choice, choose
 from waypost._server.features.access.signature_checks import InTurn, SignatureChecks
 from waypost._server.registry.auth.principals import not_admitted
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable, WaypostError
+
+if TYPE_CHECKING:
+    from waypost._server.features.access.issuer_keys import Issuer
+
+_SECOND_NS: Final = 1_000_000_000
+
+
+class IssuerCache:
+    """The issuers of a node's trust rules, by key source."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._issuers: dict[tuple[str, ...], Issuer] = {}
+        self._import: asyncio.Future[object] | None = None
+        """The import of ``issuers`` and its libraries, or None until a rule needs them."""
+        self._ticked_ns = node.clock()
+        node.on_tick.append(self._tick)
+        node.problems.add(self._problems, is_private=True)
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._issuers
+
+    def find(self, rule: TrustRule) -> "Issuer | None":
+        """Return a rule's issuer, or None if it has not been created yet."""
+        return self._issuers.get(rule.key_source)
+
+    def begin_import(self) -> "asyncio.Future[object]":
+        """Import the libraries in a thread. They load slowly, and most nodes never need them."""
+        if self._import is None:
+            self._import = asyncio.get_running_loop().run_in_executor(
+                None, import_module, "waypost._server.features.access.issuer_keys"
+            )
+        return self._import
+
+    def of_rule(self, rule: TrustRule) -> "Issuer":
+        """Return a rule's issuer, creating it if necessary. Await ``begin_import`` first."""
+        from waypost._server.features.access.issuer_keys import Issuer
+
+        source = rule.key_source
+        if source not in self._issuers:
+            self._issuers[source] = Issuer(rule, self._node.clock)
+        return self._issuers[source]
+
+    def _tick(self) -> None:
+        """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
+        now_ns = self._node.clock()
+        if now_ns - self._ticked_ns < _SECOND_NS:
+            return
+        self._ticked_ns = now_ns
+
+        rules = self._node.catalog.identities.rules.values()
+        if rules and not self.begin_import().done():
+            return
+
+        self._issuers = {rule.key_source: self.of_rule(rule) for rule in rules}
+        # Start only one fetch per second, because each takes CPU time to load the CAs.
+        if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
+            min(due, key=lambda issuer: issuer.attempted_ns).fetch()
+
+    def _problems(self) -> list[NodeProblem]:
+        if self._node.is_cut_off:
+            return []
+
+        problems: list[NodeProblem] = []
+        for rule in self._node.catalog.identities.rules.values():
+            issuer = self.find(rule)
+            if issuer is not None and issuer.failure:
+                effect = "use cached keys for now" if issuer.has_keys else "fail"
+                message = (
+                    f"Cannot load the keys of the trust rule {rule.name!r} ({issuer.failure}), so "
+                    f"its logins {effect}. Repair the issuer or the rule's files on this node."
+                )
+                severity: Severity = "warning" if issuer.has_keys else "error"
+                problems.append(
+                    NodeProblem("LoginFailing", severity, message, rule.name, scope="clients")
+                )
+        return problems
+
+
+class Candidate(NamedTuple):
+    """A rule that matches the claims of a JWT whose signature has not been checked yet."""
+
+    rule: TrustRule
+    match: Match
+
+
+class Choice(NamedTuple):
+    """The rule that gets a login."""
+
+    rule: TrustRule
+    match: Match
+    precedents: tuple[str, ...]
+    """The precedents that the login adds to the rule."""
+
+
+def choose(
+    candidates: Sequence[Candidate], signers: Mapping[str, str], lacking: Container[str]
+) -> Choice | None:
+    """Return the rule that gets a login, or None if the results so far do not justify any.
+
+    A rule that is in neither ``signers`` nor ``lacking`` may still turn out to have the key. Until
+    that is known, it blocks all rules that come after it.
+
+    Args:
+        candidates: The rules that match the JWT's issuer, audience and claims.
+        signers: The fingerprint of the signing key, by the name of each rule that accepts the JWT.
+        lacking: The names of the rules whose current keys have not signed the JWT.
+    """
+    for rule, match in candidates:
+        key = signers.get(rule.name)
+        if key is None:
+            continue
+
+        ahead = [other for other, _ in candidates if _comes_before(other, rule, key)]
+        if all(other.name in lacking for other in ahead):
+            # ``ahead`` can include newer rules that have a precedent. Only a win over an older rule
+            # is recorded.
+            older = [other for other in ahead if other.since < rule.since]
+            return Choice(rule, match, tuple(_precedent(loser, key) for loser in older))
+    return None
+
+
+def _comes_before(first: TrustRule, second: TrustRule, key: str) -> bool:
+    """Return True if ``first`` has priority over ``second`` for a key, by precedent or by age."""
+    if _has_won_over(winner=second, loser=first, key=key):
+        return False
+    return first.since < second.since or _has_won_over(winner=first, loser=second, key=key)
+
+
+def _has_won_over(*, winner: TrustRule, loser: TrustRule, key: str) -> bool:
+    """Return True if ``winner`` got an earlier login with a key because ``loser`` lacked it."""
+    return _precedent(loser, key) in winner.precedents
+
+
+def _precedent(loser: TrustRule, key: str) -> str:
+    """Return the digest with which a winning rule records that ``loser`` did not have a key."""
+    return hashlib.sha256(f"{loser.since} {key}".encode()).hexdigest()[:16]
 
 
 def _has_audience(claims: dict[str, Any], audience: str) -> bool:
@@ -183,7 +348,7 @@ class TrustedIssuers:
         """
         if self._issuers.is_empty:  # The libraries may not be imported yet.
             return None
-        from waypost._server.features.access.issuers import unverified_claims
+        from waypost._server.features.access.issuer_keys import unverified_claims
 
         with suppress(Unauthenticated):
             validate_jwt_size(text)
@@ -222,7 +387,7 @@ class TrustedIssuers:
             validate_jwt_size(text)
             # All logins share the import, so canceling this one must not cancel it.
             await asyncio.shield(self._issuers.begin_import())
-            from waypost._server.features.access.issuers import unverified_claims
+            from waypost._server.features.access.issuer_keys import unverified_claims
 
             await pause()
             return unverified_claims(text)
@@ -328,7 +493,7 @@ class TrustedIssuers:
     async def load(self, rule: TrustRule) -> str:
         """Load a rule's keys now. Return the reason for a failure, or "" if they were loaded."""
         await asyncio.shield(self._issuers.begin_import())
-        from waypost._server.features.access.issuers import STUCK_S
+        from waypost._server.features.access.issuer_keys import STUCK_S
 
         issuer = self._issuers.of_rule(rule)
         await asyncio.wait([issuer.fetch()], timeout=STUCK_S + 1)

@@ -17,6 +17,8 @@ machine. Such a target needs special handling:
   ignored, because the machine is then still up.
 - If the machine has no registry node, the probe connects to the machine's address
   (``host_behind_loopback``). The probing node's own loopback would report on the wrong machine.
+
+Track the cluster members that share the work of running the health checks.
 """
 
 from collections.abc import Sequence
@@ -39,9 +41,16 @@ from waypost._protocol.health_checks import (
     agent_session,
 )
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.node import Node
 from waypost._server.transport.allowed_addresses import ANYWHERE
 
 _MASK: Final = 2**64 - 1
+
+CONTACT_TIMEOUT_NS: Final = 2_000_000_000
+"""How long a member may be unreachable before its health checks move to other members.
+
+The timeout spans many heartbeats, so a brief network delay does not cause a reassignment.
+"""
 
 
 def seed_of(*names: str) -> int:
@@ -133,3 +142,53 @@ def _is_on_loopback(check: Check) -> bool:
     if check.kind not in DIALLED_KINDS:
         return False
     return is_loopback(endpoint_of(check).host)
+
+
+class Members:
+    """This node's view of the cluster's members, as of the latest ``refresh``."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.all: tuple[NodeName, ...] = (node.name,)
+        """All members, including the unreachable ones."""
+        self.living: tuple[NodeName, ...] = (node.name,)
+        """The members that are known to be running. They share the checks."""
+
+    def refresh(self) -> bool:
+        """Update both lists, and return True if ``living`` has changed."""
+        self.all = self._node.engine.status.members
+        living = self._find_living()
+        has_changed = living != self.living
+        self.living = living
+        return has_changed
+
+    def is_any_missing(self) -> bool:
+        """Return True if some member is not known to be running."""
+        return self.living != self.all
+
+    def _find_living(self) -> tuple[NodeName, ...]:
+        node = self._node
+        status = node.engine.status
+        now_ns = node.clock()
+
+        # A member that can still write to an external log (``status.running``) keeps its checks
+        # even without a link to this node. Otherwise both would run them, and each would expire
+        # the TTLs that the other one renews.
+        return tuple(
+            name
+            for name in status.members
+            if name == node.name
+            or name in status.running
+            or now_ns - node.peers.last_contact_ns(name) < CONTACT_TIMEOUT_NS
+        )
+
+    def preferred_for(
+        self, key: CheckKey, check: Check, candidates: Sequence[NodeName]
+    ) -> NodeName:
+        """Return the node on which a check belongs, or "" if any node may run it.
+
+        A script check always belongs on the node in ``Check.runs_on``. A check of a loopback
+        address belongs on the node on the target's machine, if that is one of ``candidates``.
+        """
+        machine = required_node(self._node.catalog, key, check)
+        return machine if check.runs_on or machine in candidates else ""

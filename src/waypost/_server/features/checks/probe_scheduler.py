@@ -18,13 +18,10 @@ from typing import Final
 
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import BY_AGENT, NodeName
-from waypost._server.features.checks.alias import result_of_alias
-from waypost._server.features.checks.assignment import is_served_by_its_agent
-from waypost._server.features.checks.members import Members
-from waypost._server.features.checks.peer_probes import member_after
-from waypost._server.features.checks.prober import Prober
-from waypost._server.features.checks.proposals import Proposals
-from waypost._server.features.checks.results import ResultJudge
+from waypost._server.features.checks.alias_checks import result_of_alias
+from waypost._server.features.checks.assignment import Members, is_served_by_its_agent
+from waypost._server.features.checks.prober import Prober, member_after
+from waypost._server.features.checks.results import Proposals, ResultJudge
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.features.checks.schedule import (
     confirmation_delay_s,

@@ -25,14 +25,11 @@ from waypost._probes.probe import Probes
 from waypost._protocol.health_checks import CheckKey, CheckState
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.alias_checks import AliasChecks
-from waypost._server.features.checks.assignment import owner_of
-from waypost._server.features.checks.members import Members
-from waypost._server.features.checks.peer_probes import PeerProbes
+from waypost._server.features.checks.assignment import Members, owner_of
+from waypost._server.features.checks.deadlines import Reaper, TtlChecks
 from waypost._server.features.checks.probe_scheduler import ProbeScheduler
-from waypost._server.features.checks.prober import Prober
-from waypost._server.features.checks.reaping import Reaper
+from waypost._server.features.checks.prober import PeerProbes, Prober
 from waypost._server.features.checks.roster import Roster, RosterEntry
-from waypost._server.features.checks.ttl_checks import TtlChecks
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.tasks import cancel_all

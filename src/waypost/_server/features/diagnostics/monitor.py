@@ -17,12 +17,10 @@ from waypost._os.open_files import files_max
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.agents.survey import AgentSurvey
 from waypost._server.features.diagnostics.missing import MissingServices
-from waypost._server.features.diagnostics.placement_comparison import HasLostPaths
-from waypost._server.features.diagnostics.placements import PlacementStates
+from waypost._server.features.diagnostics.placements import HasLostPaths, PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
-from waypost._server.features.diagnostics.service_problems import ServiceProblems
-from waypost._server.features.diagnostics.service_scan import ServiceScan
+from waypost._server.features.diagnostics.service_problems import ServiceProblems, ServiceScan
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node

@@ -1,18 +1,20 @@
 """Collect diagnostic reports from all nodes.
 
 Collecting reports does not require a leader, so it also works during an outage.
+
+Describe the members of the cluster for an operator.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
 from waypost._balance._averages import median
-from waypost._protocol.native.diagnostics import BackupSchedule
+from waypost._protocol.native.diagnostics import BackupSchedule, MemberHealth
 from waypost._protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.registry.consensus_trace import ConsensusEvent
@@ -28,6 +30,12 @@ WAIT_S: Final = 0.3
 Topic = Literal["state", "details", "consensus", "dependencies", "calls"]
 _SYNCS_WITHIN_S: Final = 900
 """The age of the disk syncs that are rated. It matches the window of the ``SlowDisk`` problem."""
+
+_SILENT_MS: Final = 1_000
+"""The time without contact after which a member is reported as "away".
+
+The value spans many heartbeat intervals, so a single late heartbeat has no effect.
+"""
 
 
 class NodeDetails(msgspec.Struct, frozen=True):
@@ -160,3 +168,39 @@ class NodeReports:
         names = [member.name for member in peers.members()] or [node.name]
         reports = await asyncio.gather(*map(fetch_report, names))
         return [report for report in reports if report is not None]
+
+
+class _LocalView(NamedTuple):
+    """This node's knowledge about a member."""
+
+    role: str
+    votes: bool
+
+
+def members_of(node: Node, reports: list[NodeReport]) -> list[MemberHealth]:
+    """Describe each member by its own report, or by this node's view if it sent none."""
+    by_name = {report.name: report for report in reports}
+    newest = max((report.committed for report in reports), default=0)
+
+    members: list[MemberHealth] = []
+    for name, view in _local_views(node).items():
+        report = by_name.get(name)
+        if report is None:
+            members.append(MemberHealth(name, view.role, view.votes))
+        else:
+            # Raft's pre-vote phase is shown as part of the election.
+            role = "candidate" if report.role == "pre" else report.role
+            lag = max(0, newest - report.on_disk)
+            members.append(
+                MemberHealth(name, role, view.votes, report.round, lag, report.unready_reason)
+            )
+    return members
+
+
+def _local_views(node: Node) -> dict[str, _LocalView]:
+    views = dict.fromkeys(node.engine.status.members, _LocalView("member", votes=True))
+    for member in node.peers.members():
+        # A negative value means that there is no working connection to the node.
+        is_heard = 0 <= member.last_contact_ms < _SILENT_MS
+        views[member.name] = _LocalView(member.role if is_heard else "away", member.votes)
+    return views

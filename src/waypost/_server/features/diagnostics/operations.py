@@ -35,13 +35,12 @@ from waypost._server.catalog.service_access import viewed_namespace
 from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.dependencies import Dependencies
-from waypost._server.features.diagnostics.member_health import members_of
+from waypost._server.features.diagnostics.history import RELEASES_MAX, Releases, deployments_of
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services
-from waypost._server.features.diagnostics.node_reports import NodeDetails, NodeReports
+from waypost._server.features.diagnostics.node_reports import NodeDetails, NodeReports, members_of
 from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
-from waypost._server.features.diagnostics.releases import RELEASES_MAX, Releases, deployments_of
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_list import ServiceList, ServiceRow
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
@@ -53,7 +52,7 @@ from waypost._server.features.diagnostics.visibility import (
     with_visible_authors,
 )
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.series import SLOT_S, SLOTS
+from waypost._server.features.traffic.slots import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import service_traffic, traffic_list, traffic_metrics
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

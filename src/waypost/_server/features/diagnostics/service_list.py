@@ -1,6 +1,9 @@
-"""List the services with their states, as the sender of the current request may see them."""
+"""List the services with their states, as the sender of the current request may see them.
 
-from collections.abc import Iterable
+The orders in which the overview can list services.
+"""
+
+from collections.abc import Callable, Iterable
 from contextlib import aclosing
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
@@ -8,9 +11,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from waypost._protocol.native.diagnostics import Failure, ServiceHealth
-from waypost._server.features.diagnostics.failures import FAILING, explain_dependencies, failures_of
+from waypost._protocol.reports.levels import Level
+from waypost._server.features.diagnostics.explanations import (
+    FAILING,
+    explain_dependencies,
+    failures_of,
+)
 from waypost._server.features.diagnostics.missing import MissingServices
-from waypost._server.features.diagnostics.ranking import ORDERS, causes_first, has_bad_calls
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.diagnostics.visibility import principal_may_inspect
@@ -23,6 +30,86 @@ from waypost._server.runtime.chunking import (
     sorted_cooperatively,
 )
 from waypost.model import Query, Revision
+
+
+def has_bad_calls(service: ServiceHealth) -> bool:
+    """Return True if the calls to a service often fail, hang, or are all rejected."""
+    levels = _levels(service)
+    return service.cause == "rejecting" or "impaired" in levels or "failing" in levels
+
+
+def _levels(service: ServiceHealth) -> tuple[Level | None, ...]:
+    traffic = service.traffic
+    return () if traffic is None else (traffic.error_level, traffic.hang_level)
+
+
+def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
+    """Return the sort key by health. False sorts first, so each ``not`` moves services up.
+
+    The criteria are, from the most to the least important:
+
+    1. Services that are needed but have no usable instance come first.
+    2. A name that is known only from its callers follows the real services.
+    3. Services with a known fault come first, and then those with bad calls.
+    4. Absent services come last, and degraded ones first.
+    5. A lower share of usable instances comes first.
+    6. Services with warnings come first.
+
+    Exact traffic figures have no influence, because the lines would keep changing places.
+    """
+    is_absent = service.state == "absent"
+    is_unusable = service.pickable == 0 and not is_absent
+    may_be_invented = service.cause == "called"  # Any client can invent such a name.
+    has_fault = bool(service.cause) or "failing" in _levels(service)
+    is_degraded = service.state == "degraded"
+    usable_share = service.pickable / max(service.instances, service.min_instances or 0, 1)
+    has_warnings = "warning" in service.by_health
+
+    return (
+        not is_unusable,
+        may_be_invented,
+        not has_fault,
+        not has_bad_calls(service),
+        is_absent,
+        not is_degraded,
+        usable_share,
+        not has_warnings,
+    )
+
+
+def causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], Any]:
+    """Return the sort key by health in which a service follows its failing dependencies.
+
+    ``depth_of`` returns the length of the longest chain of failing services that a service calls.
+    """
+
+    def key(service: ServiceHealth) -> tuple[float, ...]:
+        depth = depth_of(service.service)
+        is_failing = depth > 0 or bool(service.cause) or service.state == "down"
+        return not is_failing, depth, *_least_healthy(service)
+
+    return key
+
+
+def _highest(figure: str) -> Callable[[ServiceHealth], float]:
+    """Return the sort key that lists the highest value of a traffic figure first."""
+
+    def key(service: ServiceHealth) -> float:
+        value: float | None = getattr(service.traffic, figure, None)
+        # Negated figures are at most 0, so the key 1 puts a service without a figure last.
+        return 1 if value is None else -value
+
+    return key
+
+
+ORDERS: Final[dict[str, Callable[[ServiceHealth], Any]]] = {
+    "health": _least_healthy,
+    "name": lambda service: service.service,
+    "rate": _highest("rate"),
+    "errors": _highest("error_rate"),
+    "p99": _highest("p99_ms"),
+}
+"""The sort key of each order. A service without reports comes last when sorting by a figure."""
 
 
 class _Match(NamedTuple):

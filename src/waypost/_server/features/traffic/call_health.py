@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 from waypost._protocol.reports.levels import FAILING_SHARE, SAMPLE_MIN, level_of
 from waypost._protocol.reports.traffic import REPORT_S, CallCounts
-from waypost._server.features.traffic.provider_excess import Unreported
+from waypost._server.features.traffic.slots import Unreported
 from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.registry.consumers import CALLED_S
 from waypost._server.runtime.chunking import Steps

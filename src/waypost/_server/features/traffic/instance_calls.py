@@ -20,13 +20,11 @@ from msgspec.structs import replace
 from waypost._protocol.native.diagnostics import RecentCalls, VersionCalls
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET
 from waypost._protocol.reports.traffic import OVERDUE_S, REPORT_S, Counts, InstanceCounts, bucket_of
-from waypost._server.features.traffic.attempt_history import (
+from waypost._server.features.traffic.instance_faults import (
     RETAINED_S,
+    SLOW_BUCKET,
     AttemptHistory,
     FailureCount,
-)
-from waypost._server.features.traffic.instance_faults import (
-    SLOW_BUCKET,
     InstanceFault,
     ServiceAttempts,
 )

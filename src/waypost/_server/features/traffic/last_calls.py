@@ -14,9 +14,7 @@ import msgspec
 from waypost._protocol.native.diagnostics import LastCall, Witness
 from waypost._protocol.reports.traffic import InstanceCounts, TrafficSource
 from waypost._server.catalog.state import Catalog
-from waypost._server.features.traffic.clock import TrafficClock
-from waypost._server.features.traffic.series import SLOT_S
-from waypost._server.features.traffic.slots import WINDOW_SLOTS
+from waypost._server.features.traffic.slots import SLOT_S, WINDOW_SLOTS, TrafficClock
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, Record, Revision, ServiceName
 

@@ -7,13 +7,20 @@ log, because losing some does no harm.
 
 Each report has an estimated *cost* in CPU time (see ``report_cost``). The higher the total cost,
 the less often clients are asked to report.
+
+Send the traffic reports of a node's own clients to its peers, in batches.
+
+Keep the versions and instance ids that a client has invented out of the stored traffic.
+
+A traffic report has one *row* of counts for each instance that was called.
 """
 
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.native import wire
@@ -28,31 +35,36 @@ from waypost._protocol.reports.traffic import (
 )
 from waypost._server.catalog.denials import denied
 from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
-from waypost._server.features.traffic.clock import TrafficClock
-from waypost._server.features.traffic.failing_routes import FailingRoutes
+from waypost._server.features.traffic.failing_routes import FailingRoutes, select_worst
 from waypost._server.features.traffic.instance_calls import InstanceCalls
-from waypost._server.features.traffic.known_versions import KnownVersions
 from waypost._server.features.traffic.last_calls import LastCalls
-from waypost._server.features.traffic.report_cost import (
+from waypost._server.features.traffic.report_limits import (
     CALLS_COST,
     REPORT_COST,
     TOTAL_COST,
+    ReportPace,
+    ReportQuota,
     cost_of_attempts,
+    validate_report,
 )
-from waypost._server.features.traffic.report_limits import ReportPace, ReportQuota
-from waypost._server.features.traffic.report_relay import RelayedReport, ReportRelay, decode_relayed
-from waypost._server.features.traffic.report_validation import validate_report
-from waypost._server.features.traffic.series import SLOT_S
-from waypost._server.features.traffic.slots import Reporter
+from waypost._server.features.traffic.slots import SLOT_S, Reporter, TrafficClock
 from waypost._server.features.traffic.store import TrafficStore
-from waypost._server.features.traffic.worst_routes import select_worst
 from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
 from waypost._server.registry.peer_interfaces import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost.errors import Denied, Overloaded
-from waypost.model import ServiceName, validate_service
+from waypost.model import Revision, ServiceName, validate_service
+
+RELAY_S: Final = 0.5
+"""How long reports are collected before they are relayed in one message."""
+_RELAYED_ROWS_MAX: Final = 2_000
+"""The number of rows at which reports are relayed at once, which keeps the messages small."""
+
+_RESCAN_S_PER_INSTANCE: Final = 0.001
+"""The pause between two scans of a service. A scan takes about 0.1% of the pause."""
 
 _LATE_S: Final = 2.0
 """How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
@@ -63,6 +75,115 @@ number of seconds since the report's period began.
 
 The counts must not be changed. The identity is "" for a client without a token.
 """
+
+
+class RelayedReport(msgspec.Struct, array_like=True, gc=False):
+    """A client's report as it is sent to the peers. ``received_s`` is on the sender's clock."""
+
+    identity: str
+    received_s: float
+    report: TrafficReport
+    machine: str = ""
+
+
+decode_relayed: Final = msgspec.msgpack.Decoder(tuple[float, list[RelayedReport]]).decode
+"""Decode a batch into the time at which it was sent, on the sender's clock, and its reports."""
+
+
+class ReportRelay:
+    """The reports that have not been sent to the peers yet."""
+
+    def __init__(self, broadcast: Callable[[bytes], object], now_s: Callable[[], float]) -> None:
+        self._broadcast = broadcast
+        self._now_s = now_s
+        self._reports: list[RelayedReport] = []
+        self._rows = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, report: RelayedReport, rows: int) -> None:
+        """Queue a report. ``rows`` is its size, in which the counts of one instance are a row."""
+        self._reports.append(report)
+        self._rows += rows
+        if self._rows >= _RELAYED_ROWS_MAX:
+            self.flush()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(RELAY_S, self.flush)
+
+    def flush(self) -> None:
+        """Send the queued reports now."""
+        if self._timer is not None:
+            self._timer.cancel()
+        reports = self._reports
+        self._reports = []
+        self._rows = 0
+        self._timer = None
+        if reports:
+            self._broadcast(msgspec.msgpack.encode((self._now_s(), reports)))
+
+
+class _Scan(NamedTuple):
+    """The versions of a service's instances at one revision, and the time of that scan."""
+
+    revision: Revision
+    scanned_s: float
+    versions: frozenset[str]
+
+
+class KnownVersions:
+    """Checks the rows of reports against the catalog and the stored traffic."""
+
+    def __init__(
+        self, catalog: Callable[[], Catalog], store: TrafficStore, now_s: Callable[[], float]
+    ) -> None:
+        self._catalog = catalog
+        self._store = store
+        self._now_s = now_s
+        self._scans: dict[ServiceName, _Scan] = {}
+
+    def known_rows(self, name: ServiceName, rows: list[InstanceCounts]) -> list[InstanceCounts]:
+        """Drop the rows of unknown versions, and clear the ids of unknown instances.
+
+        A version stays known after its instances are gone, because they may have crashed.
+        """
+        records = self._catalog().service(name) or {}
+        stored = self._store.services.get(name)
+        stored_versions = stored.versions if stored else ()
+
+        known: list[InstanceCounts] = []
+        for row in rows:
+            if row.id not in records:
+                row.id = ""
+            if (
+                row.version in stored_versions
+                or (row.id and records[row.id].instance.version == row.version)
+                or row.version in self._registered_versions(name, len(records))
+            ):
+                known.append(row)
+        return known
+
+    def _registered_versions(self, name: ServiceName, instances: int) -> frozenset[str]:
+        """Return the versions of a service's instances, for the rows that name no instance."""
+        catalog = self._catalog()
+        scan = self._scans.get(name)
+        now_s = self._now_s()
+        revision = catalog.service_revision(name)
+        if revision is None:
+            return frozenset()
+
+        if scan is not None:
+            # A scan reads all instances, so a large service that keeps changing is scanned rarely.
+            is_too_soon = now_s - scan.scanned_s < instances * _RESCAN_S_PER_INSTANCE
+            if scan.revision == revision or is_too_soon:
+                return scan.versions
+
+        versions = frozenset(rows_by_version(catalog.rows(name)))
+        self._scans[name] = _Scan(revision, now_s, versions)
+        return versions
+
+    def forget_removed_services(self) -> None:
+        """Drop the scans of the services that no longer exist."""
+        exists = self._catalog().service
+        self._scans = {name: scan for name, scan in self._scans.items() if exists(name)}
 
 
 class Traffic:

@@ -5,23 +5,143 @@ kept apart, and ``merged_by_version`` combines them so that each call counts onc
 
 A report's period may overlap several slots. Each slot then gets a *share* of its counts, which is a
 fraction between 0 and 1.
+
+The history of a service's or a version's traffic, with one point for every ten seconds.
+
+Time is divided into *slots* of ``SLOT_S`` seconds. A slot is identified by its number, which is its
+start time divided by ``SLOT_S``.
+
+The clock by which a node stores its traffic.
+
+Find the traffic that only the providers of a service report.
+
+Both the consumer and the provider may report a call. The providers' *excess* is the part of their
+traffic that no consumer has reported. It is computed for a *window* of several slots of time,
+because the two sides never divide a call among the slots in quite the same way.
+
+The excess has two uses. ``unreported_errors`` lets the node notice a failing service whose callers
+do not report. ``count_excess`` feeds the node's metrics, in which each call must count only once.
 """
 
+from array import array
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from math import isnan, nan
 from typing import Final, NamedTuple, TypeVar
 
+from waypost._protocol.native.diagnostics import TrafficSeries
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
-from waypost._server.features.traffic.merging import merge, unaccounted_share_of
-from waypost._server.features.traffic.sums import Sums, total_of
+from waypost._server.features.traffic.sums import (
+    Sums,
+    excess,
+    merge,
+    rounded,
+    total_of,
+    unaccounted_share_of,
+)
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
+
+SLOT_S: Final = 10
+"""The resolution of the series. A slot usually covers two reports of each consumer."""
+SLOTS: Final = 360
+"""The length of the series, which is one hour."""
+_FIELDS: Final = 4
+"""The numbers in a point of a series: the requests, the errors, the p50 and the p99."""
+_NO_POINT: Final = array("f", [0.0, nan, nan, nan])
+"""The point of a slot without traffic. NaN stands for an unknown value."""
 
 CONSUMERS_MAX: Final = 1_000
 """The maximum number of consumers of a service per slot, which keeps a response small."""
 WINDOW_SLOTS: Final = 3
 """The number of slots behind the current figures, which is enough for a steady p99."""
 _K = TypeVar("_K")
+
+
+class Series:
+    """The attempts, errors, p50 and p99 of each slot.
+
+    A node has thousands of series, so the points are packed into one array of floats.
+    """
+
+    __slots__ = ("_end", "_points", "last", "local_counters", "owner")
+
+    def __init__(self, owner: str, slot: int) -> None:
+        self.owner = owner
+        """The identity whose quota of series includes this one."""
+        self.last = slot
+        """The latest slot with a report, which may still be open."""
+        self.local_counters: dict[TrafficSource, Sums] = {}
+        """Running totals of the attempts that this node's own clients have reported, by source."""
+        self._points = array("f")
+        """The points of consecutive slots, oldest first, with ``_FIELDS`` numbers each."""
+        self._end = 0
+        """The slot that follows the last one in ``_points``."""
+
+    def counter(self, source: TrafficSource) -> Sums:
+        """Return an entry of ``local_counters``, and create it if it is missing."""
+        if source not in self.local_counters:
+            self.local_counters[source] = Sums(is_counter=True)
+        return self.local_counters[source]
+
+    def append(self, slot: int, sums: Sums) -> None:
+        """Add a slot's point after empty ones for any skipped slots, and keep the last hour."""
+        if self._points:
+            self._points += _NO_POINT * min(slot - self._end, SLOTS)
+        p50_ms = sums.quantile_ms(0.5)
+        p99_ms = sums.quantile_ms(0.99)
+
+        errors = sums.errors if sums.has_error_rate else nan
+        self._points.extend((sums.requests, errors, p50_ms or nan, p99_ms or nan))
+        del self._points[: -SLOTS * _FIELDS]
+        self._end = slot + 1
+
+    def read(self, start: int, end: int) -> TrafficSeries:
+        """Return the points of the slots from ``start`` up to, but excluding, ``end``."""
+        series = TrafficSeries(rate=self.rates(start, end), error_rate=[], p50_ms=[], p99_ms=[])
+        for slot in range(start, end):
+            requests, errors, p50_ms, p99_ms = self._point(slot)
+            has_error_rate = requests and not isnan(errors)
+            series.error_rate.append(rounded(errors / requests) if has_error_rate else None)
+            series.p50_ms.append(None if isnan(p50_ms) else rounded(p50_ms))
+            series.p99_ms.append(None if isnan(p99_ms) else rounded(p99_ms))
+        return series
+
+    def rates(self, start: int, end: int) -> list[float | None]:
+        """Return the attempts per second in the same slots as ``read``, or None for no attempts."""
+        first = self._end - len(self._points) // _FIELDS
+        rates: list[float | None] = [None] * (end - start)
+        for slot in range(max(start, first), min(end, self._end)):
+            if requests := self._points[(slot - first) * _FIELDS]:
+                rates[slot - start] = rounded(requests / SLOT_S)
+        return rates
+
+    def _point(self, slot: int) -> Sequence[float]:
+        """Return a slot's numbers, or ``_NO_POINT`` if the slot is outside the stored range."""
+        at = len(self._points) - (self._end - slot) * _FIELDS
+        if at < 0 or slot >= self._end:
+            return _NO_POINT
+        return self._points[at : at + _FIELDS]
+
+
+class TrafficClock:
+    """A clock in seconds that starts at the Unix time, but never jumps.
+
+    Starting from the wall clock makes the time slots of all nodes begin at the same moments.
+    """
+
+    def __init__(self, monotonic_ns: Callable[[], int], wall_ms: Callable[[], int]) -> None:
+        self._monotonic_ns = monotonic_ns
+        self._wall_ms = wall_ms
+        self._offset_s = wall_ms() / 1000 - monotonic_ns() / 1e9
+
+    def now_s(self) -> float:
+        return self._monotonic_ns() / 1e9 + self._offset_s
+
+    def unix_ms(self, at_s: float) -> int:
+        """Convert a time of this clock to Unix time, even if the wall clock has been set since."""
+        clock_change_s = round(self._wall_ms() / 1000 - self.now_s())
+        return round((at_s + clock_change_s) * 1000)
 
 
 class Reporter(NamedTuple):
@@ -178,3 +298,59 @@ def merged_by_version(slots: list[ServiceSlot]) -> dict[str, Sums]:
     called = total_by_version(slot.called for slot in slots)
     served = total_by_version(slot.served for slot in slots)
     return {version: merge(called.get(version), served.get(version)) for version in called | served}
+
+
+class Unreported(NamedTuple):
+    """The errors of a service that only its providers report."""
+
+    errors: float
+    served: float
+    """All requests of the providers, whether or not a consumer accounts for them."""
+
+
+def unreported_errors(slots: Collection[ServiceSlot]) -> Unreported | None:
+    """Return the errors in a window's excess, or None if the providers report no errors."""
+    if not any(sums.errors for slot in slots for sums in slot.served.values()):
+        return None
+
+    called = total_by_version(slot.called for slot in slots)
+    served = total_by_version(slot.served for slot in slots)
+    total = total_of(
+        excess(called.get(version) or Sums(), sums) for version, sums in served.items()
+    )
+    return Unreported(total.errors, total.provider_requests)
+
+
+def count_excess(
+    recent: Mapping[int, ServiceSlot], versions: Mapping[str, Series], start: int, end: int
+) -> None:
+    """Add the excess of some windows to the counters of a service's versions.
+
+    ``recent`` has the service's closed slots by number. The windows are those whose last slot has a
+    number from ``start`` up to, but excluding, ``end``.
+    """
+    if not any(slot.own_served for slot in recent.values()):
+        return
+
+    first_empty_window = max(recent) + WINDOW_SLOTS
+    for last in range(start, min(end, first_empty_window)):
+        numbers = range(last - WINDOW_SLOTS + 1, last + 1)
+        slots = [slot for number, slot in recent.items() if number in numbers]
+        _count_window_excess(versions, slots)
+
+
+def _count_window_excess(versions: Mapping[str, Series], slots: list[ServiceSlot]) -> None:
+    """Add this node's part of one window's excess to the counters of each version.
+
+    The nodes divide the excess in proportion to the attempts that their own providers reported.
+    """
+    called = total_by_version(slot.called for slot in slots)
+    served_by_version = total_by_version(slot.served for slot in slots)
+    for version, served in served_by_version.items():
+        own = sum(slot.own_served.get(version, 0) for slot in slots)
+        series = versions.get(version)
+        if own and series is not None:
+            # Every slot is part of ``WINDOW_SLOTS`` windows, so each window adds only a part.
+            share = own / (served.requests + served.overdue) / WINDOW_SLOTS
+            unaccounted = excess(called.get(version) or Sums(), served)
+            series.counter("provider").add(unaccounted, share)

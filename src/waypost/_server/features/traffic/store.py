@@ -28,19 +28,19 @@ import msgspec
 from waypost._protocol.native.diagnostics import TrafficSummary
 from waypost._protocol.reports.statuses import NO_INSTANCE
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
-from waypost._server.features.traffic.provider_excess import (
-    Unreported,
-    count_excess,
-    unreported_errors,
-)
-from waypost._server.features.traffic.series import SLOT_S, SLOTS, Series
 from waypost._server.features.traffic.slots import (
+    SLOT_S,
+    SLOTS,
     WINDOW_SLOTS,
     OpenSlot,
     Reporter,
+    Series,
     ServiceSlot,
+    Unreported,
     Window,
+    count_excess,
     merged_by_version,
+    unreported_errors,
 )
 from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.runtime.chunking import Steps

@@ -27,12 +27,10 @@ from waypost._protocol.native.diagnostics import (
     VersionTraffic,
 )
 from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
-from waypost._server.features.traffic.merging import merge
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.series import SLOT_S, SLOTS, Series
-from waypost._server.features.traffic.slots import WINDOW_SLOTS, Window
+from waypost._server.features.traffic.slots import SLOT_S, SLOTS, WINDOW_SLOTS, Series, Window
 from waypost._server.features.traffic.store import NO_VERSION
-from waypost._server.features.traffic.sums import Sums, total_of
+from waypost._server.features.traffic.sums import Sums, merge, total_of
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
 from waypost.model import Record, ServiceName, is_drained

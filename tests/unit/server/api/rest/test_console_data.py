@@ -23,8 +23,7 @@ from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.traffic import Counts
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.features.traffic.series import SLOT_S
-from waypost._server.features.traffic.slots import Reporter
+from waypost._server.features.traffic.slots import SLOT_S, Reporter
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 

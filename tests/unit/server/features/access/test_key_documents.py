@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks
 from waypost._protocol.access.trust_rules import TrustRule
-from waypost._server.features.access import issuers
-from waypost._server.features.access.key_documents import _tls_context, proxy_for
+from waypost._server.features.access import issuer_keys
+from waypost._server.features.access.issuer_keys import _tls_context, proxy_for
 
 pytestmark = pytest.mark.slow
 
@@ -51,7 +51,7 @@ async def site() -> AsyncIterator[Site]:
 
 
 async def failure_of(**changes: Any) -> str:
-    issuer = issuers.Issuer(replace(RULE, **changes), lambda: 0)
+    issuer = issuer_keys.Issuer(replace(RULE, **changes), lambda: 0)
     await asyncio.wait([issuer.fetch()])
     assert issuer.has_keys != bool(issuer.failure)
     return issuer.failure
@@ -131,8 +131,8 @@ async def test_stuck_issuers_do_not_delay_another(monkeypatch: pytest.MonkeyPatc
             release.wait()
         return json.loads(jwks(KEY))["keys"]
 
-    monkeypatch.setattr(issuers, "read_key_set", read_key_set)
-    stuck = [issuers.Issuer(replace(RULE, name="stuck"), lambda: 0).fetch() for _ in range(40)]
+    monkeypatch.setattr(issuer_keys, "read_key_set", read_key_set)
+    stuck = [issuer_keys.Issuer(replace(RULE, name="stuck"), lambda: 0).fetch() for _ in range(40)]
     try:
         assert not await failure_of()
     finally:

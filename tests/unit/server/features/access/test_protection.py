@@ -36,7 +36,7 @@ from waypost._protocol.native.commands import Apply, Deregister, Register
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.features.access import inbound_reports
-from waypost._server.features.access.protection_problems import GRACE_NS
+from waypost._server.features.access.inbound_reports import GRACE_NS
 from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import MTLS_KEY, Instance
 

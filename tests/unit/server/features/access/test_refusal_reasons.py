@@ -21,7 +21,7 @@ from tests.unit.server.features.access.test_workload_logins import (
     with_jwt,
 )
 from waypost._client.admin import read_status
-from waypost._server.features.access import issuers
+from waypost._server.features.access import issuer_keys
 from waypost._server.features.access.refusal_reasons import LINES_PER_MINUTE, RefusalLog
 from waypost.errors import TokenExpired, Unauthenticated
 
@@ -131,7 +131,7 @@ async def test_slow_keys_of_a_rule_with_the_same_issuer_delay_no_login(
 ) -> None:
     await add_rule(node, name="a", jwks_file="/missing")
     never = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(issuers.Issuer, "fetch", lambda _: never)
-    monkeypatch.setattr(issuers, "FETCH_S", 3_600)
+    monkeypatch.setattr(issuer_keys.Issuer, "fetch", lambda _: never)
+    monkeypatch.setattr(issuer_keys, "FETCH_S", 3_600)
 
     assert (await log_in(node, signed())).identity == "orders@prod"

@@ -43,7 +43,7 @@ from waypost._protocol.native.commands import (
 from waypost._server.catalog import token_expiry, trust_rules, workloads
 from waypost._server.catalog.session_ids import session_of
 from waypost._server.catalog.snapshot_format import dump, load
-from waypost._server.features.access import issuers, workload_logins
+from waypost._server.features.access import issuer_keys, workload_logins
 from waypost._server.features.access.signature_checks import SignatureChecks
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
 
@@ -293,7 +293,7 @@ async def test_older_rule_can_neither_copy_nor_block_the_key_of_another_cluster(
     assert (await log_in(node, signed(sub="shop:pay"))).identity == "pay@prod"
 
     (tmp_path / "older").write_text("{}")
-    monkeypatch.setattr(issuers, "RETRY_NS", 0)
+    monkeypatch.setattr(issuer_keys, "RETRY_NS", 0)
     await change(node, older)
     await change(node, rule, claims=(("sub", "*:{name}"),))
     assert (await log_in(node, signed(sub="shop:cart"))).identity == "cart@prod"

@@ -64,11 +64,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.features.access import (
-    issuers,
-    refused_logins,
-    signature_checks,
-)
+from waypost._server.features.access import issuer_keys, refused_logins, signature_checks
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.access_warnings import _exposure_message
@@ -277,7 +273,7 @@ def login_problems(node: Server) -> list[str]:
 @pytest.mark.parametrize("content", [b"private\xff\xfe", b'"private"', b'{"keys": []}'])
 async def test_invalid_key_file_is_reported_but_not_quoted(rule: TrustRule, content: bytes) -> None:
     await asyncio.to_thread(Path(rule.jwks_file).write_bytes, content)
-    issuer = issuers.Issuer(rule, lambda: 0)
+    issuer = issuer_keys.Issuer(rule, lambda: 0)
 
     await asyncio.wait([issuer.fetch()])
 
@@ -294,7 +290,7 @@ async def test_unusable_file_is_named(
     if content:
         file.write_text(content)
     files = {"jwks_file": "", field: str(file)}
-    issuer = issuers.Issuer(replace(rule, **files), lambda: 0)
+    issuer = issuer_keys.Issuer(replace(rule, **files), lambda: 0)
 
     await asyncio.wait([issuer.fetch()])
 
@@ -303,11 +299,11 @@ async def test_unusable_file_is_named(
 
 async def test_stuck_fetch_is_reported(rule: TrustRule) -> None:
     now_ns = 0
-    issuer = issuers.Issuer(rule, lambda: now_ns)
+    issuer = issuer_keys.Issuer(rule, lambda: now_ns)
     fetch = issuer.fetch()
     assert not issuer.failure
 
-    now_ns += issuers.STUCK_S * 10**9
+    now_ns += issuer_keys.STUCK_S * 10**9
 
     assert "no response" in issuer.failure
     await asyncio.wait([fetch])  # Unlike await, this lets the callbacks of a finished fetch run.
@@ -450,7 +446,7 @@ async def test_rsa_key_accepts_only_its_algorithm_if_it_names_one(rule: TrustRul
     for named, accepted in ({}, ["RS256", "RS512", "PS256"]), ({"alg": "RS512"}, ["RS512"]):
         keys = json.dumps({"keys": [json.loads(RSAAlgorithm.to_jwk(key.public_key())) | named]})
         await asyncio.to_thread(Path(rule.jwks_file).write_text, keys)
-        issuer, verified = issuers.Issuer(rule, lambda: 0), list[str]()
+        issuer, verified = issuer_keys.Issuer(rule, lambda: 0), list[str]()
         await issuer.fetch()
         for algorithm in "RS256", "RS512", "PS256":
             with contextlib.suppress(Unauthenticated):
@@ -571,7 +567,7 @@ async def test_logins_that_wait_for_keys_are_throttled(
     monkeypatch.setattr(signature_checks, "LOGINS_MAX", 4)
     node.features.workload_logins.issuers._checks = signature_checks.SignatureChecks()
     await administer(node, "trust", rule=rule)
-    monkeypatch.setattr(issuers, "RETRY_NS", 0)  # Each unknown key then waits for a fetch.
+    monkeypatch.setattr(issuer_keys, "RETRY_NS", 0)  # Each unknown key then waits for a fetch.
     verify, forged = node.features.workload_logins.issuers.verify, signed(OTHER_KEY)
     for _ in range(3):
         await verify(signed(), "sender")
@@ -618,7 +614,7 @@ async def test_keys_follow_a_rotation_and_outlast_an_outage_for_a_while() -> Non
         url = f"http://127.0.0.1:{server.server_port}"
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         rule = replace(RULE, issuer=url)
-        issuer = issuers.Issuer(rule, lambda: now_ns)
+        issuer = issuer_keys.Issuer(rule, lambda: now_ns)
         old, new = signed(iss=url), signed(OTHER_KEY, iss=url)
         try:
             await issuer.fetch()
@@ -633,7 +629,7 @@ async def test_keys_follow_a_rotation_and_outlast_an_outage_for_a_while() -> Non
                 await issuer.verify(old, rule)
             assert len(paths) == 4  # The second unknown key caused no further fetch.
             keys.clear()
-            now_ns += issuers.STALE_NS - 1
+            now_ns += issuer_keys.STALE_NS - 1
             await issuer.verify(new, rule)
             now_ns += 1
             with pytest.raises(Unavailable):

@@ -14,7 +14,7 @@ from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks import probe_scheduler
 from waypost._server.features.checks import runner as runner_module
-from waypost._server.features.checks.peer_probes import PeerProbes
+from waypost._server.features.checks.prober import PeerProbes
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.schedule import confirmation_delay_s
 from waypost._server.registry.node import Node

@@ -16,8 +16,7 @@ from waypost._protocol.health_checks import Check
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks.runner import CheckRunner
-from waypost._server.features.checks.takeovers.guard import TakeoverGuard
-from waypost._server.features.checks.takeovers.refusals import probes_of
+from waypost._server.features.checks.takeovers import TakeoverGuard, probes_of
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry

@@ -13,8 +13,8 @@ from waypost._protocol.native.commands import Apply, Deregister, Expire, PutChec
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.features.diagnostics import service_scan
-from waypost._server.features.diagnostics.ranking import has_bad_calls
+from waypost._server.features.diagnostics import service_problems
+from waypost._server.features.diagnostics.service_list import has_bad_calls
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost.model import Instance
 
@@ -100,7 +100,7 @@ async def test_list_equals_a_fresh_judgment(seed: int) -> None:
 async def test_busy_service_rests_without_delaying_the_problem_of_another(
     judge: mock.Mock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_scan, "_STEPS_PER_REST_TICK", 1)
+    monkeypatch.setattr(service_problems, "_STEPS_PER_REST_TICK", 1)
     async with running_server() as server:
         for number in range(20):
             await server.register("busy", f"i{number}")

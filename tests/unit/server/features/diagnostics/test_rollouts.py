@@ -13,8 +13,8 @@ from waypost._protocol.native.diagnostics import ServiceDetails
 from waypost._protocol.native.wire import Inspect
 from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.features.diagnostics.rollouts import _problems_of
+from waypost._server.features.traffic.rollouts.explanations import versions_of
 from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.verdicts import versions_of
 
 WAITING = RoutingRule(rollout=Rollout("2"))
 SPLIT = RoutingRule({"1": 100})

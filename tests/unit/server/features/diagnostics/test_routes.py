@@ -12,7 +12,7 @@ from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficRep
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.traffic.failing_routes import RETAINED_S, ROUTES_MAX
-from waypost._server.features.traffic.report_validation import validate_report
+from waypost._server.features.traffic.report_limits import validate_report
 from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow

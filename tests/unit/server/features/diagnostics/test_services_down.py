@@ -14,7 +14,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Apply, Deregister, Expire, PutCheck, Suspect
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.diagnostics import PastChanges
-from waypost._server.features.diagnostics import service_scan
+from waypost._server.features.diagnostics import service_problems
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost.model import Health, Instance
 
@@ -30,7 +30,7 @@ PARTLY_SILENT = "warning", "Most instances of web, or of its main version, are s
 @pytest.fixture
 async def server(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[LocalServer]:
     """Start a node that scans the changed services in every tick."""
-    monkeypatch.setattr(service_scan, "_SCAN_PAUSE_TICKS", 1)
+    monkeypatch.setattr(service_problems, "_SCAN_PAUSE_TICKS", 1)
     async with running_server() as server:
         yield server
 

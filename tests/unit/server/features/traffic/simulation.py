@@ -29,9 +29,9 @@ from waypost._protocol.routing.rollouts import RolloutStatus
 from waypost._protocol.routing.rules import Rollout, RolloutState, RoutingRule
 from waypost._server.catalog.rollouts import begun, in_state, started
 from waypost._server.features.traffic.rollouts.decisions import current_status, decide
+from waypost._server.features.traffic.rollouts.explanations import status_of
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress
-from waypost._server.features.traffic.rollouts.verdicts import status_of
 from waypost._server.tenants import tenant_of
 from waypost.model import Health, Instance, Record
 

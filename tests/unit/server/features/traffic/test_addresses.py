@@ -1,7 +1,7 @@
 """The lookup from an upstream's address to its instance and version."""
 
 from tests.support.nodes import LocalServer, running_server
-from waypost._server.features.traffic.addresses import LEFT_MS, AddressIndexes
+from waypost._server.features.traffic.gateway_reports import LEFT_MS, AddressIndexes
 from waypost._server.runtime.chunking import at_once
 
 

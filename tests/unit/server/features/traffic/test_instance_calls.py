@@ -6,8 +6,8 @@ import pytest
 
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
-from waypost._server.features.traffic.attempt_history import RETAINED_S
 from waypost._server.features.traffic.instance_calls import InstanceCalls
+from waypost._server.features.traffic.instance_faults import RETAINED_S
 from waypost._server.features.traffic.slots import Reporter
 from waypost._server.runtime.chunking import at_once
 

@@ -7,7 +7,7 @@ from waypost._protocol.reports.attempt_keys import FAILED, PAGE_PART, UNTIMED
 from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import Counts, InstanceCounts
-from waypost._server.features.traffic.rollouts.page_loads import PageLoads
+from waypost._server.features.traffic.rollouts.samples import PageLoads
 
 ROW = "orders", "a", "2"
 

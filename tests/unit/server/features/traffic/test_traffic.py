@@ -18,7 +18,7 @@ from waypost._protocol.reports.traffic import (
 )
 from waypost._server.catalog.rows import Row, pack
 from waypost._server.features.traffic import report_limits, store, views
-from waypost._server.features.traffic.report_validation import validate_report
+from waypost._server.features.traffic.report_limits import validate_report
 from waypost._server.features.traffic.reports import Traffic
 from waypost.errors import Invalid, Overloaded
 from waypost.model import Instance, Record

@@ -22,7 +22,7 @@ from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutAction, RolloutRequest, RolloutStatus
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.features.checks import webhooks
+from waypost._server.features import webhooks
 from waypost._server.features.traffic.rollouts import controller, external_checks, notifications
 from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.errors import Invalid

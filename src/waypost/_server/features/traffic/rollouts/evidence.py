@@ -15,10 +15,73 @@ the rate of false alarms (Ville's inequality; see Lindon and Malek, Anytime-Vali
 Multinomial Count Data, NeurIPS 2022).
 
 Clients report their calls every few seconds. These *report intervals* are numbered.
+
+The ways in which a new version can be worse than the old one.
+
+Combine the evidence of several reporters against a new version into one strength.
+
+Each reporter has an ``Evidence``, with one *log ratio* for each *alternative*, which is a
+hypothesis about how much worse the new version is (see ``evidence``). Reporters are grouped by
+*tenant*, which is a group of identities that share their limits.
+
+The reporters' log ratios are added up, which assumes that they are independent. But a single
+*event*, such as a pause of one instance, shows in the reports of all callers at once. An event may
+therefore count only as much as one report interval of one reporter can, which is ``gain_max``. For
+example, if ``gain_max`` is 4.5 and three callers each gain 3 in the same interval, the joint log
+ratio is 4.5 and not 9.
+
+Test whether the cold instances of a new version are slower than a cold start explains.
+
+An instance is *cold* until it has served enough calls to fill its caches and compile its code. A
+slow version must be told apart from a cold one within about 50 calls. Counting the slow calls would
+waste too much of such a small sample, so this test uses the latency of every call.
+
+A call's *slowdown* is its latency divided by a reference, which is based on the old version's mean
+latency. The test judges the geometric mean of the slowdowns, so it calculates with logarithms.
+
+Find a canary that fails most of its calls, even if they are too few for a statistical proof.
+
+A *canary* is the new version during a rollout. It has a fault if all of these hold:
+
+1. It has had at least three calls.
+2. It has failed most of them. Errors that it shares with the old version are *excused*, and do not
+   count here, because they probably have a common cause, such as a database that is down.
+3. If the old version has errors too, the canary's error rate is higher by more than chance.
+
+For example, a canary that fails 4 of 6 calls has a fault if the old version fails 1 of 100. It has
+none if the old version fails 60 of 100 (rule 2), or 40 of 100 (rule 3).
 """
 
-from math import log, log1p
-from typing import Final, NamedTuple
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import exp, inf, log, log1p, sqrt
+from typing import Final, Literal, NamedTuple, get_args
+
+from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, Counts
+
+Signal = Literal[
+    "errors",
+    "overdue",
+    "no_route",
+    "client_errors",
+    "redirects",
+    "latency",
+    "tail",
+    "wide_tail",
+    "cold",
+]
+"""One kind of fault, for which a rollout collects evidence separately.
+
+- ``errors``: more calls fail.
+- ``overdue``: more calls hang.
+- ``no_route``: more calls get a status such as 404, which suggests that a route was lost.
+- ``client_errors``: many more calls get a client error of any kind.
+- ``redirects``: most calls are redirected.
+- ``latency``, ``tail`` and ``wide_tail``: the p90, the p99 or the p97 is higher.
+- ``cold``: instances that have served few calls are slower than a cold start explains.
+"""
+SIGNALS: Final[tuple[Signal, ...]] = get_args(Signal)
 
 ERROR_FACTOR: Final = 1.25
 """The factor by which the new version's rate of any kind of error may exceed the old version's."""
@@ -46,6 +109,31 @@ _GAIN_MAX_BY_INTERVALS: Final = {2: 4.5, 3: 2.25}
 
 The calls that one pause or reset affects are not independent, so a proof must span several
 intervals. One interval too few adds at most 4.5, which is just below ``PROOF`` (about 4.6).
+"""
+
+_NORMAL_SLOWDOWN: Final = 3.0
+"""The slowdown that a cold start explains."""
+_DOUBTFUL_SLOWDOWN: Final = 3.5
+"""The slowdown that suggests a fault. The margin allows for machines that differ in speed."""
+_FAULTY_SLOWDOWN: Final = 4.1
+"""The lowest slowdown that can prove a fault."""
+_STANDARD_ERRORS_MIN: Final = 4.25
+"""The distance from ``_NORMAL_SLOWDOWN`` that a proof needs. It allows for repeated testing."""
+_COLD_CALLS_MIN: Final = 10
+"""The number of calls from which their variance is a usable estimate."""
+_LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
+"""The logarithm of the ratio between the latencies of two adjacent histogram buckets."""
+_SLOW_INTERVALS_KEPT: Final = 3
+"""The most slow report intervals that any proof needs."""
+
+_CALLS_MIN: Final = 3
+"""The fewest calls that show a fault. One reset connection can fail a call and its retry."""
+_OLD_SAMPLE_MIN: Final = 3
+"""The fewest calls or errors of the old version that can excuse the canary, for the same reason."""
+_DEVIATIONS_MIN: Final = 2.5
+"""The standard deviations by which the canary's error rate must exceed a failing old version's.
+
+Identical code does so about once in 100 comparisons.
 """
 
 
@@ -119,3 +207,217 @@ def _log_likelihood_ratio(bad_new: float, bad_old: float, chance: float, times: 
     bad call of the new version, and is divided by that sum for each bad call of either version.
     """
     return bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
+
+
+TenantEvidence = Sequence[Evidence]
+"""The evidence of each of a tenant's reporters."""
+
+
+def strength_of(tenants: Sequence[TenantEvidence]) -> float:
+    """Return the logarithm of the mean of the joint likelihood ratios of all alternatives."""
+    if not tenants:
+        return 0.0
+
+    alternatives = range(len(TIMES_WORSE))
+    log_ratios = [_joint_log_ratio(tenants, alternative) for alternative in alternatives]
+    highest = max(log_ratios)  # It is factored out, so that ``exp`` cannot overflow.
+    scaled_mean = sum(exp(log_ratio - highest) for log_ratio in log_ratios) / len(log_ratios)
+    return highest + log(scaled_mean)
+
+
+def _joint_log_ratio(tenants: Sequence[TenantEvidence], alternative: int) -> float:
+    """Add up all log ratios for one alternative, and discount the largest event."""
+    total = sum(_tenant_log_ratio(tenant, alternative) for tenant in tenants)
+    gain_max = tenants[0][0].gain_max  # All evidence that is combined has the same limit.
+    if total <= gain_max:
+        return total
+
+    overcounted = max(0, _largest_event(tenants, alternative) - gain_max)
+    return max(gain_max, total - overcounted)
+
+
+def _tenant_log_ratio(tenant: TenantEvidence, alternative: int) -> float:
+    """Add up a tenant's log ratios. The floor limits how far it can outweigh other tenants."""
+    return max(sum(evidence.log_ratios[alternative] for evidence in tenant), LOG_RATIO_MIN)
+
+
+def _largest_event(tenants: Sequence[TenantEvidence], alternative: int) -> float:
+    """Return the most that one event may have added to the log ratios of all tenants together."""
+    joint_gains = defaultdict[int, float](float)
+    for tenant in tenants:
+        # An event is discounted by at most what the tenant has contributed. Otherwise, one tenant
+        # could remove evidence that the others have added.
+        contributed = max(_tenant_log_ratio(tenant, alternative), 0)
+        for interval, gain in _gains_by_event(tenant, alternative).items():
+            joint_gains[interval] += min(gain, contributed)
+    return max(joint_gains.values())
+
+
+def _gains_by_event(tenant: TenantEvidence, alternative: int) -> dict[int, float]:
+    """Return what each possible event has added for a tenant, by the event's last interval.
+
+    Only each reporter's *peak* is known, which is the interval in which it has gained most. The
+    reports of one event arrive in two adjacent intervals, so a peak in interval 7 may belong to an
+    event that ends in interval 7 or 8.
+    """
+    gains = defaultdict[int, float](float)
+    for evidence in tenant:
+        peak = evidence.peaks[alternative]
+        gains[peak.interval] += peak.gain
+        gains[peak.interval + 1] += peak.gain
+    return gains
+
+
+class ColdCalls:
+    """The slowdowns of one reporter's calls to cold instances."""
+
+    __slots__ = ("calls", "log_squares", "log_sum", "old_calls", "slow_intervals")
+
+    def __init__(self) -> None:
+        self.calls = 0
+        self.old_calls = 0
+        """The number of calls to the old version from which the reference was computed."""
+        self.log_sum = 0.0
+        """The sum of the logarithms of the slowdowns."""
+        self.log_squares = 0.0
+        """The sum of the squares of those logarithms, for the variance."""
+        self.slow_intervals = set[int]()
+        """The latest report intervals in which the calls were slower than a cold start explains."""
+
+    def add(
+        self, latency: Mapping[int, int], reference_bucket: float, old_calls: int, interval: int
+    ) -> None:
+        """Add a histogram, which has the number of calls in each latency bucket.
+
+        ``reference_bucket`` is the reference latency as a bucket number, which need not be whole.
+        """
+        calls = sum(latency.values())
+        log_sum = 0.0
+        for bucket, count in latency.items():
+            log_slowdown = (bucket - reference_bucket) * _LOG_PER_BUCKET
+            log_sum += count * log_slowdown
+            self.log_squares += count * log_slowdown**2
+
+        self.calls += calls
+        self.old_calls += old_calls
+        self.log_sum += log_sum
+        if log_sum > calls * log(_NORMAL_SLOWDOWN):
+            earlier = sorted(self.slow_intervals)[-(_SLOW_INTERVALS_KEPT - 1) :]
+            self.slow_intervals = {interval, *earlier}
+
+    @property
+    def mean_slowdown(self) -> float:
+        """The geometric mean of the slowdowns."""
+        return exp(self.log_sum / self.calls) if self.calls else 1.0
+
+
+def cold_strength_of(reporters: Sequence[ColdCalls], intervals_min: int) -> float:
+    """Return infinity for a proven fault, ``DOUBT`` for a suspected one, and otherwise 0.
+
+    These results can be compared with the thresholds in ``evidence``. A proof needs slow calls in
+    at least ``intervals_min`` report intervals, so that one pause of an instance is not enough.
+    """
+    calls = sum(reporter.calls for reporter in reporters)
+    if calls < _COLD_CALLS_MIN:
+        return 0.0
+
+    mean = sum(reporter.log_sum for reporter in reporters) / calls
+    variance = max(0.0, sum(reporter.log_squares for reporter in reporters) / calls - mean**2)
+    old_calls = sum(reporter.old_calls for reporter in reporters)
+    standard_error = sqrt(variance * (1 / calls + 1 / old_calls))
+
+    is_large = mean > log(_FAULTY_SLOWDOWN)
+    is_significant = mean > log(_NORMAL_SLOWDOWN) + _STANDARD_ERRORS_MIN * standard_error
+    slow_intervals = {interval for reporter in reporters for interval in reporter.slow_intervals}
+    if is_large and is_significant and len(slow_intervals) >= intervals_min:
+        return inf
+    return DOUBT if mean > log(_DOUBTFUL_SLOWDOWN) else 0.0
+
+
+@dataclass(slots=True)
+class Failures:
+    """The calls and errors of both versions that one reporter has counted since the canary began.
+
+    The fields whose names begin with "old" are the old version's, and the others the canary's.
+    """
+
+    calls: int = 0
+    errors: int = 0
+    old_calls: int = 0
+    old_errors: int = 0
+    outage_errors: int = 0
+    """The canary's errors during *outages*, in which the old version failed most of its calls."""
+
+    def __add__(self, other: "Failures") -> "Failures":
+        return Failures(
+            self.calls + other.calls,
+            self.errors + other.errors,
+            self.old_calls + other.old_calls,
+            self.old_errors + other.old_errors,
+            self.outage_errors + other.outage_errors,
+        )
+
+    def add(self, counts: Counts, *, is_new: bool) -> None:
+        if is_new:
+            self.calls += counts.requests
+            self.errors += counts.errors
+        else:
+            self.old_calls += counts.requests
+            self.old_errors += counts.errors
+
+    def record_outage(self, new: Counts, old: Counts) -> None:
+        """Count the canary's errors of one period as ``outage_errors``, if it was an outage.
+
+        A canary gets most of its calls in the last step, and the old version does not. The totals
+        from ``add`` alone would therefore blame the canary for an outage in that step.
+        """
+        if old.errors > old.requests / 2:
+            self.outage_errors += new.errors
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether all three rules hold."""
+        return self.calls >= _CALLS_MIN and self._has_mostly_failed and not self._may_be_chance
+
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether only the canary has failed most of its calls. Rules 1 and 3 need not hold."""
+        return self._has_mostly_failed and not self.has_old_mostly_failed
+
+    @property
+    def is_clearly_worse(self) -> bool:
+        """Whether the canary is suspicious, and rule 3 holds too. A single call can suffice."""
+        return self.is_suspicious and not self._may_be_chance
+
+    @property
+    def has_old_mostly_failed(self) -> bool:
+        return self.old_errors > self.old_calls / 2
+
+    @property
+    def _has_mostly_failed(self) -> bool:
+        """Whether the canary has failed most of its calls without an excuse (rule 2)."""
+        return self.errors - self.excused_errors > self.calls / 2
+
+    @property
+    def excused_errors(self) -> int:
+        """The number of the canary's errors that it shares with the old version.
+
+        If the old version fails most of its calls overall, these are all of the canary's errors.
+        Otherwise, they are the errors during outages.
+        """
+        if self.old_calls >= _OLD_SAMPLE_MIN and self.has_old_mostly_failed:
+            return self.errors
+        return self.outage_errors if self.old_errors >= _OLD_SAMPLE_MIN else 0
+
+    @property
+    def _may_be_chance(self) -> bool:
+        """Whether chance can explain the difference between the error rates (against rule 3)."""
+        has_old_error_rate = self.old_errors > 0 and self.old_calls >= _OLD_SAMPLE_MIN
+        if not (self.calls and has_old_error_rate):
+            return False
+
+        # This is the z-test for the difference between two proportions.
+        joint_rate = (self.errors + self.old_errors) / (self.calls + self.old_calls)
+        deviation = sqrt(joint_rate * (1 - joint_rate) * (1 / self.calls + 1 / self.old_calls))
+        excess = self.errors / self.calls - self.old_errors / self.old_calls
+        return excess <= _DEVIATIONS_MIN * deviation

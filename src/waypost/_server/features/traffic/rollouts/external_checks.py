@@ -14,9 +14,9 @@ import msgspec
 
 from waypost._protocol.routing.rules import Rollout
 from waypost._server.catalog.tables.ownership import ROUTING
-from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.decisions import current_status
 from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.node import Node
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT

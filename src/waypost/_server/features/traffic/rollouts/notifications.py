@@ -20,10 +20,10 @@ import msgspec
 
 from waypost._protocol.routing.rules import Rollout, RoutingRule, rollout_text
 from waypost._server.catalog.tables.ownership import ROUTING
-from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
+from waypost._server.features.traffic.rollouts.explanations import status_of
 from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.verdicts import status_of
+from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import in_slices

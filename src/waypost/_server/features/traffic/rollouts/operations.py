@@ -29,9 +29,9 @@ from waypost._protocol.routing.rollouts import (
 from waypost._protocol.routing.rules import RoutingRule, validate_names, validate_rule
 from waypost._server.catalog import rollouts as transitions
 from waypost._server.catalog.rollouts import Running
-from waypost._server.features.checks.webhooks import Webhooks
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
+from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.auth import principals
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, require
 from waypost._server.registry.node import Node

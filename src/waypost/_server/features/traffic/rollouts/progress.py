@@ -5,26 +5,128 @@ reads the observations to decide on the next step and on the verdict. They exist
 a node that starts during a rollout collects new evidence, and repeats the current step.
 
 The *fleet* is the service's instances. A *witness* is a reporter whose calls count as evidence.
+
+Measure the times on which the decisions about a canary, the new version in a rollout, depend.
+
+All times are in milliseconds. A name that ends in ``_at_ms`` is a point in time, and any other is a
+duration.
+
+Follow the share of the calls that a canary, the new version in a rollout, gets and may get.
+
+Shares are in percent. A ``Fleet`` has the service's instances at one time.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
+from typing import Final
 
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.features.traffic.merging import merge
+from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.features.traffic.rollouts import holds
-from waypost._server.features.traffic.rollouts.canary_share import CanaryShare
-from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.page_loads import PageLoads
-from waypost._server.features.traffic.rollouts.restart_comparison import RestartComparison
-from waypost._server.features.traffic.rollouts.samples import Sampler
-from waypost._server.features.traffic.rollouts.timers import Timers
+from waypost._server.features.traffic.rollouts.fleet import Fleet, RestartComparison
+from waypost._server.features.traffic.rollouts.samples import PageLoads, Sampler
 from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Witnesses
-from waypost._server.features.traffic.sums import Sums
+from waypost._server.features.traffic.sums import Sums, merge
 from waypost._server.tenants import tenant_of
 from waypost.model import Record
+
+TICK_MS_MAX: Final = 3_000
+"""The most time that one decision accounts for. In a longer gap, the node has observed nothing."""
+
+_HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000) + TICK_MS_MAX
+"""The time after which every active consumer has reported, even if a report was delayed."""
+
+
+class Timers:
+    """The timers of one canary. They advance only when a decision is made."""
+
+    def __init__(self, now_ms: int, *, healthy_ms: int, silence_ms: int) -> None:
+        self.began_at_ms = now_ms
+        self.decided_at_ms = now_ms
+        """The time of the latest decision, which serves as the current time until the next one."""
+        self.called_at_ms = now_ms - silence_ms
+        """The latest time at which the service may have had a call."""
+
+        self.healthy_ms = healthy_ms
+        """The time for which the canary has had a healthy instance."""
+        self.step_ms = 0
+        """The part of that time that belongs to the current step of the rollout."""
+        self.unhealthy_ms = 0
+        """The time since the canary last had a healthy instance."""
+
+    @property
+    def silence_ms(self) -> int:
+        """The time for which the service is known to have had no calls."""
+        return self.decided_at_ms - self.called_at_ms
+
+    def advance_to(self, now_ms: int) -> int:
+        """Set the time of a new decision. Return the time that was observed since the last one."""
+        gap_ms = max(now_ms - self.decided_at_ms, 0)
+        observed_ms = min(gap_ms, TICK_MS_MAX)
+        # The service may have had calls in the rest of the gap, so that does not count as silence.
+        self.called_at_ms += gap_ms - observed_ms
+        self.decided_at_ms = now_ms
+        return observed_ms
+
+    def add_healthy(self, elapsed_ms: int) -> None:
+        """Count a time in which the canary had a healthy instance."""
+        self.healthy_ms += elapsed_ms
+        self.step_ms += elapsed_ms
+        self.unhealthy_ms = 0
+
+
+class CanaryShare:
+    """The current share of one canary, and the limit on it."""
+
+    def __init__(self, rollout: Rollout) -> None:
+        self._version = rollout.version
+        self._old_instances_max = rollout.old_instances
+        """The most healthy old instances so far. An autoscaler may add some beside the canary."""
+        self._percent = 0.0
+        self._rising_until_ms = 0
+        """The time until which reports can include calls from before a rise of the share."""
+
+    def update(self, rule: RoutingRule, fleet: Fleet, now_ms: int) -> None:
+        """Compute the share that results from the current rule and instances."""
+        self._old_instances_max = max(self._old_instances_max, _count_old(rule, fleet.healthy))
+
+        percent = fleet.shares(rule).get(self._version, 0)
+        if percent > self._percent > 0:
+            self._rising_until_ms = now_ms + _HEARD_ALL_MS
+        self._percent = percent
+
+    @property
+    def odds(self) -> float:
+        """The expected ratio of new to old calls, such as 1/3 at 25%. It is 0 without old calls."""
+        return self._percent / (100 - self._percent) if self._percent < 100 else 0
+
+    def has_just_risen(self, now_ms: int) -> bool:
+        """Return True while reports can include calls from before a rise of the share."""
+        return now_ms <= self._rising_until_ms
+
+    def limit(self, rule: RoutingRule, fleet: Fleet) -> float:
+        """Return the highest share that the canary may get, which is the largest of these:
+
+        - The share of the rollout's current step.
+        - The percentage of the old instances that has gone, because the canary replaces them.
+        - The previous limit, as long as the canary runs. If a deployment is undone, the first old
+          instance to return would otherwise get too many calls.
+        """
+        rollout = rule.rollout
+        assert rollout is not None
+        gone_percent: float = 0
+        if self._old_instances_max:
+            remaining = _count_old(rule, fleet.running) / self._old_instances_max
+            gone_percent = round(100 * (1 - remaining), 2)
+
+        if rollout.version in fleet.running:
+            return max(gone_percent, rollout.limit)  # That limit includes the step's share.
+        return max(gone_percent, rollout.plan.steps[rollout.step])
+
+
+def _count_old(rule: RoutingRule, instances_by_version: Mapping[str, int]) -> int:
+    return sum(count for version, count in instances_by_version.items() if rule.accepts(version))
 
 
 def has_calls(rows: Sequence[InstanceCounts]) -> bool:

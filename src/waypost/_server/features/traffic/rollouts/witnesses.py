@@ -19,27 +19,51 @@ The statistical evidence for each *signal*, or kind of fault, is judged at three
 - ``finding``: the evidence is a proof, so the canary fails.
 
 ``testimonies`` judges the plain counts of errors instead, which works with fewer calls.
+
+Measure how strongly the comparisons of some reporters show one *signal*, or kind of fault.
+
+The *strength* of evidence is the logarithm of a likelihood ratio, so 0 means no evidence either
+way. ``evidence`` has the thresholds. A *tenant* is a group of identities that share their limits.
+
+The signal "cold" means that instances are too slow just after their start. Its test, in
+``cold_start``, differs from that of all other signals, but has results on the same scale.
+
+Judge a canary, the new version in a rollout, by the witnesses' plain counts of errors.
+
+A *witness* is a caller, or all providers together. These judgments cover the cases in which one
+version fails most of its calls. ``Failures`` has the exact rules.
+
+- ``failing_witness``: some witness has made several calls to the canary, and most have failed.
+- ``failing_total``: most of all calls to the canary have failed, even if there was only one. This
+  is weaker evidence, so it is used only for the verdict at the end of the last step.
+- ``proven_repair``: the old version fails most of its calls, and the canary is better.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from math import log
 from typing import Final, NamedTuple
 
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.features.traffic.rollouts.comparison import Comparison
-from waypost._server.features.traffic.rollouts.evidence import DOUBT, PROOF, SUSPICION
-from waypost._server.features.traffic.rollouts.failures import Failures
-from waypost._server.features.traffic.rollouts.latency import DEFAULT_MAX_SLOWDOWN
-from waypost._server.features.traffic.rollouts.samples import COLD_CALLS, Sample
-from waypost._server.features.traffic.rollouts.signals import Signal
-from waypost._server.features.traffic.rollouts.strengths import (
-    callers_strength,
-    reporter_strength,
-    suspected_signals,
+from waypost._server.features.traffic.rollouts.comparison import DEFAULT_MAX_SLOWDOWN, Comparison
+from waypost._server.features.traffic.rollouts.evidence import (
+    DOUBT,
+    PROOF,
+    SIGNALS,
+    SUSPICION,
+    Failures,
+    Signal,
+    cold_strength_of,
+    strength_of,
 )
+from waypost._server.features.traffic.rollouts.samples import COLD_CALLS, Sample
 from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
+
+Tenant = Sequence[Comparison]
+"""The comparisons of one tenant, which has one for each of its identities."""
 
 PROVIDERS: Final = "(providers)"
 """The name of the providers as a witness. No identity can have this name."""
@@ -50,6 +74,60 @@ The further identities of a trust rule share one, and so do all further static i
 """
 _OTHERS: Final = "(others)"
 """The tenant that stands for all static identities beyond ``IDENTITIES_MAX``."""
+
+
+def suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
+    """Return the signals with any evidence of a fault. Testing the others would waste time."""
+    return [
+        signal
+        for signal in SIGNALS
+        if any(_has_evidence(comparison, signal) for comparison in comparisons)
+    ]
+
+
+def _has_evidence(comparison: Comparison, signal: Signal) -> bool:
+    if signal == "cold":
+        return comparison.latency.cold_calls.mean_slowdown > 1
+    return max(comparison.evidence[signal].log_ratios) > 0
+
+
+def callers_strength(signal: Signal, tenants: Sequence[Tenant]) -> float:
+    """Return the strength of the tenants' joint evidence, or one tenant's if that is more.
+
+    A fault may affect only one tenant, so each is also tested alone. With n such tests, a false
+    alarm is up to n times as likely, so log(n) is subtracted from each result.
+    """
+    strongest = _joint_strength(signal, tenants)
+    for tenant in tenants:
+        alone = _tenant_strength(signal, tenant) - log(len(tenants))
+        strongest = max(strongest, alone)
+    return strongest
+
+
+def _tenant_strength(signal: Signal, tenant: Tenant) -> float:
+    """Return the strength of a tenant's evidence. Its identities are tested alone, as above."""
+    joint = _joint_strength(signal, [tenant])
+    if len(tenant) == 1:
+        return joint
+    strongest = max(reporter_strength(signal, comparison) for comparison in tenant)
+    return max(joint, strongest - log(len(tenant)))
+
+
+def reporter_strength(signal: Signal, comparison: Comparison) -> float:
+    """Return the strength of the evidence in a single comparison."""
+    only_tenant = [comparison]
+    return _joint_strength(signal, [only_tenant])
+
+
+def _joint_strength(signal: Signal, tenants: Sequence[Tenant]) -> float:
+    if signal == "cold":
+        comparisons = [comparison for tenant in tenants for comparison in tenant]
+        intervals_min = max((comparison.intervals_min for comparison in comparisons), default=0)
+        cold_calls = [comparison.latency.cold_calls for comparison in comparisons]
+        return cold_strength_of(cold_calls, intervals_min)
+
+    evidence = [[comparison.evidence[signal] for comparison in tenant] for tenant in tenants]
+    return strength_of(evidence)
 
 
 class Finding(NamedTuple):
@@ -219,3 +297,73 @@ def ranked_names(scores: Mapping[str, float]) -> tuple[str, ...]:
     """Return the names with a positive score, beginning with the highest."""
     names = sorted((name for name in scores if scores[name] > 0), key=lambda name: -scores[name])
     return tuple(names[:RULE_ITEMS_MAX])
+
+
+class Testimony(NamedTuple):
+    """The counts of calls and errors that justify a decision, and the witnesses behind them."""
+
+    failures: Failures
+    witnesses: tuple[str, ...]
+
+
+def failing_witness(witnesses: Witnesses) -> Testimony | None:
+    """Return the counts of the first witness, or group of callers, that shows a fault."""
+    by_name = {name: caller.failures for name, caller in witnesses.callers.items()}
+    by_tenant = defaultdict[str, list[str]](list)
+    for name in by_name:
+        by_tenant[tenant_of(name)].append(name)
+
+    # Try each identity alone, then each tenant, and then all callers together.
+    groups = [[name] for name in by_name]
+    groups += by_tenant.values()
+    groups.append(list(by_name))
+
+    for names in groups:
+        total = sum((by_name[name] for name in names), Failures())
+        if total.is_fault:
+            errors = {name: by_name[name].errors for name in names}
+            return Testimony(total, ranked_names(errors))
+
+    served = witnesses.provider_failures()
+    return Testimony(served, (PROVIDERS,)) if served.is_fault else None
+
+
+def failing_total(witnesses: Witnesses) -> Testimony | None:
+    """Return the counts of all callers, or of the providers, if the canary is clearly worse.
+
+    Callers are not tried alone, because one of many can fail its only call by chance.
+    """
+    called = _total_failures(witnesses.callers.values())
+    if called.is_clearly_worse:
+        errors = {name: caller.failures.errors for name, caller in witnesses.callers.items()}
+        return Testimony(called, ranked_names(errors))
+
+    served = witnesses.provider_failures()
+    return Testimony(served, (PROVIDERS,)) if served.is_clearly_worse else None
+
+
+def proven_repair(witnesses: Witnesses) -> Testimony | None:
+    """Return the counts and their witnesses if the canary repairs a mostly failing version."""
+    # The tenants that have called the old version decide, or else the providers do. Each tenant is
+    # a list with the comparisons of its identities.
+    tenants = [tenant for tenant in witnesses.tenants.values() if _total_failures(tenant).old_calls]
+    if tenants:
+        names = witnesses.successful_callers()
+    else:
+        tenants = [[witnesses.providers]]
+        names = (PROVIDERS,)
+
+    by_tenant = [_total_failures(tenant) for tenant in tenants]
+    total = sum(by_tenant, Failures())
+    # Most tenants must agree. Otherwise, one tenant could report invented errors of the old
+    # version, and have the canary accepted early for everyone.
+    agreeing = [failures for failures in by_tenant if failures.has_old_mostly_failed]
+    if not total.has_old_mostly_failed or len(agreeing) <= len(tenants) / 2:
+        return None
+
+    evidence = [[comparison.old_is_worse for comparison in tenant] for tenant in tenants]
+    return Testimony(total, names) if strength_of(evidence) >= PROOF else None
+
+
+def _total_failures(comparisons: Iterable[Comparison]) -> Failures:
+    return sum((comparison.failures for comparison in comparisons), Failures())

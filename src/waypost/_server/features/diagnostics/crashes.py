@@ -1,4 +1,15 @@
-"""Remember the instances that have crashed recently, which the catalog no longer has.
+"""Decide whether a worker or a service keeps crashing.
+
+A crash loop begins with the third crash in a row of one version on one machine. Crashes are in a
+row if each follows a restart, and comes within ``CRASH_GAP_MS`` of the one before. The loop ends
+after that time without a crash, or when another version has replaced the crashing one.
+
+Count how often each replica of a deployed service has exited before it could register.
+
+Such a replica never reaches the log, so ``waypost run`` tells each node. The count ends when the
+replica registers, when its version is no longer placed, or after ``CRASH_GAP_MS`` without a report.
+
+Remember the instances that have crashed recently, which the catalog no longer has.
 
 A crash is called a *loss*. It is shown until another instance replaces the lost one, or until
 ``LOST_MS`` has passed. Repeated crashes of one version on one host are shown as a crash loop, even
@@ -14,18 +25,23 @@ Every node derives the losses from the log, so a node that starts from a snapsho
 crashes.
 """
 
+from collections.abc import Iterable
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from waypost._protocol.native.applications import Confirmation, instance_id_of
+from waypost._protocol.native.standing import FailedStart
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.catalog.runs import CRASH_GAP_MS
+from waypost._server.catalog.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.state import Applied, Catalog
-from waypost._server.features.diagnostics import crash_loops
-from waypost._server.features.diagnostics.crash_loops import LOOP_CRASHES, clock_text
-from waypost._server.features.diagnostics.failed_starts import FailedStarts
-from waypost._server.features.diagnostics.failures import located
+from waypost._server.catalog.tables.declarations import Run
+from waypost._server.features.diagnostics.explanations import located
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX
 from waypost.model import InstanceId, Record, Revision, ServiceName
+
+LOOP_CRASHES: Final = 3
+"""The number of crashes in a row that makes a loop. Two may still have one passing cause."""
 
 LOST_MS: Final = 5 * 60_000
 """How long a crash is shown without a replacement. The service may no longer need the instance."""
@@ -35,6 +51,130 @@ _LOSSES_MAX: Final = NAMES_MAX
 """The number of crashes that are retained per service, which is as many as a message can name."""
 _SERVICES_MAX: Final = 1_000
 """The number of services whose crashes are retained. No quota bounds removed instances."""
+
+
+def clock_text(time_ms: int) -> str:
+    """Format a Unix time for a problem's message, whose readers may be in any time zone."""
+    return f"{datetime.fromtimestamp(time_ms / 1000, UTC):%H:%M:%S} UTC"
+
+
+def is_replaced(version: str, first_crash_ms: int, replicas: Iterable[tuple[str, int]]) -> bool:
+    """Return True if a version no longer runs, and another has started since its first crash.
+
+    ``replicas`` has the version and the start time of each running replica. An older replica of
+    another version does not count, because the crashing version is absent during each restart.
+    """
+    has_successor = False
+    for running_version, since_ms in replicas:
+        if running_version == version:
+            return False
+        if since_ms >= first_crash_ms:
+            has_successor = True
+    return has_successor
+
+
+def worker_loops(catalog: Catalog, name: ServiceName, now_ms: int) -> list[Run]:
+    """Return the crashed runs that belong to a worker's current crash loops, oldest first."""
+    running, ended = split_runs(catalog, name)
+    replicas = [(run.version, run.since_ms) for run in running]
+
+    loops = list[Run]()
+    for run in ended:
+        is_recent_crash = bool(run.failure) and now_ms - run.since_ms < CRASH_GAP_MS
+        is_repeated = is_recent_crash and run.crashes >= LOOP_CRASHES
+        if is_repeated and not is_replaced(run.version, run.first_crash_ms, replicas):
+            loops.append(run)
+    return loops
+
+
+class Streak(NamedTuple):
+    """The failed starts in a row of one replica."""
+
+    confirmation: Confirmation
+    latest: FailedStart
+    at_ms: int
+    repeats: int
+
+    @property
+    def note(self) -> str:
+        return (
+            f"Instance {self.latest.instance} on {self.confirmation.machine} keeps crashing before "
+            f"it registers (exit code {self.latest.exit_code})."
+        )
+
+
+class FailedStarts:
+    """The current streaks of each service. The records bound their number."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._streaks: dict[ServiceName, dict[InstanceId, Streak]] = {}
+        node.observers.on_applied.append(self._on_applied)
+
+    def __contains__(self, name: ServiceName) -> bool:
+        """Return True if a service has a streak, which may have ended since the last look."""
+        return name in self._streaks
+
+    def add(self, own: Confirmation, failure: FailedStart) -> None:
+        """Count a failed start, unless the record has no such replica."""
+        name = self._placed_service(own, failure.instance)
+        if name is None:
+            return
+
+        streaks = self._current(name)
+        earlier = streaks.get(failure.instance)
+        repeats = earlier.repeats + 1 if earlier else 1
+        streak = Streak(own, failure, self._now_ms(), repeats)
+        self._streaks[name] = streaks | {failure.instance: streak}
+
+    def loops(self, name: ServiceName) -> list[Streak]:
+        """Return the streaks of a service that are long enough to be crash loops."""
+        return [each for each in self._current(name).values() if each.repeats >= LOOP_CRASHES]
+
+    def services(self) -> list[ServiceName]:
+        """Return the services that have a crash loop."""
+        return [name for name in list(self._streaks) if self.loops(name)]
+
+    def _on_applied(self, _: Revision, applied: Applied) -> None:
+        # Look at once, because a replica that has registered may leave again before the next look.
+        if self._streaks:
+            for name in applied.changed:
+                self._current(name)
+
+    def _current(self, name: ServiceName) -> dict[InstanceId, Streak]:
+        """Forget a service's streaks that have ended, and return the others."""
+        streaks = self._streaks.pop(name, {})
+        streaks = {key: each for key, each in streaks.items() if self._lasts(name, each)}
+        if streaks:
+            self._streaks[name] = streaks
+        return streaks
+
+    def _lasts(self, name: ServiceName, streak: Streak) -> bool:
+        instance = streak.latest.instance
+        record = self._node.catalog.find(name, instance)
+        has_registered = record is not None and not record.suspect
+        is_recent = self._now_ms() - streak.at_ms < CRASH_GAP_MS
+        is_placed = self._placed_service(streak.confirmation, instance) == name
+        return is_recent and is_placed and not has_registered
+
+    def _placed_service(self, own: Confirmation, instance: InstanceId) -> ServiceName | None:
+        """Return the service of a replica, or None if the record does not place that replica."""
+        stored = self._node.catalog.applications.get(own.source)
+        program = stored.record.programs.get(own.program) if stored else None
+        if program is None or program.kind != "service":
+            return None
+        placement = program.machines.get(own.machine)
+        if placement is None or placement.version != own.version:
+            return None
+
+        numbers = range(1, placement.replicas + 1)
+        is_replica = any(
+            instance == instance_id_of(own.machine, own.version, each) for each in numbers
+        )
+        return program.service if is_replica else None
+
+    def _now_ms(self) -> int:
+        return self._node.writes.cluster_ms(self._node.clock())
 
 
 class _Loss(NamedTuple):
@@ -203,7 +343,7 @@ class Losses:
     def _has_newer_version_taken_over(self, name: ServiceName, loss: _Loss) -> bool:
         records = self._node.catalog.records(name)
         replicas = ((record.instance.version, record.since_ms) for record in records)
-        return crash_loops.is_replaced(loss.version, loss.first_crash_ms, replicas)
+        return is_replaced(loss.version, loss.first_crash_ms, replicas)
 
     def notes(self, name: ServiceName) -> dict[InstanceId, str]:
         """Return a sentence for each instance that keeps crashing, or has not been replaced."""

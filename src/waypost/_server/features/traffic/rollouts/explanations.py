@@ -11,10 +11,9 @@ from waypost._protocol.reports.traffic import OVERDUE_S, upper_bound_s
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutStatus, VersionFigures, VersionShare
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.features.traffic.rollouts.failures import Failures
+from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES
+from waypost._server.features.traffic.rollouts.evidence import Failures, Signal
 from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.outcomes import NO_ROUTE_STATUSES
-from waypost._server.features.traffic.rollouts.signals import Signal
 from waypost._server.features.traffic.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
 from waypost.model._limits import RULE_ITEMS_MAX
