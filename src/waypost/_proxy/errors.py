@@ -1,18 +1,41 @@
-"""The proxy's own errors. Their types and statuses are from RFC 9209, section 2.3."""
+"""The proxy's own errors. Their types and statuses are from RFC 9209, section 2.3.
 
+Logs the errors of a proxy's event loop.
+
+Keeps the details of the proxy's errors from the visitors of a site.
+
+An error names instances, services and identities. A *visitor*, whose request has come through
+``--allow-host``, gets only the status and a reference to a line in the log.
+"""
+
+import asyncio
 import errno
+import secrets
 import socket
 import ssl
 from http import HTTPStatus
-from typing import Final
+from math import inf
+from time import monotonic
+from typing import Any, Final
 
 from waypost._balance.outcome import Outcome
 from waypost._net.host_port import join_host_port
 from waypost._net.http import grpc
 from waypost._net.http.stream import Header, Part, Request, Response, StreamError, index_of
 from waypost._net.os_errors import failure_reason
+from waypost._os.log_limit import LogLimit
+from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.access.mutual_tls import CHECK_CLOCKS
 from waypost._protocol.calls.destinations import Destination
+
+log = SafeLogger("waypost.client")
+
+LOG_EVERY_S: Final = 10.0
+"""The minimum time between warnings of one type, so that failing calls cannot flood the log."""
+_NO_FILES: Final = (
+    "The proxy cannot accept connections, because it has too many open files. Raise its limit with "
+    "'ulimit -n'."
+)
 
 _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "http_request_error": (400, "client_error"),
@@ -59,6 +82,26 @@ _STREAM_ERRORS: Final = {
     "on the request. Check that machine and the network.",
     "withdrawn": "The proxy has ended this call to an instance, because {}. Call again.",
 }
+
+LINES_MAX: Final = 10
+"""The number of different errors of one type that are logged per ``LOG_EVERY_S``."""
+
+
+class LoopErrors:
+    """An event loop's exception handler that limits the errors about too many open files.
+
+    When a process runs out of file descriptors, asyncio reports thousands of errors per second.
+    """
+
+    def __init__(self) -> None:
+        self._log_limit = LogLimit(1, LOG_EVERY_S)
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        error_number = getattr(context.get("exception"), "errno", None)
+        if error_number not in (errno.EMFILE, errno.ENFILE):
+            loop.default_exception_handler(context)
+        elif self._log_limit.admit("files", monotonic()):
+            log.warning(_NO_FILES)
 
 
 class ProxyError(Exception):
@@ -177,3 +220,38 @@ def _reason_of(error: OSError, kind: str) -> str:
     if isinstance(error, ssl.SSLError):  # The number of a TLS error is not one of the system's.
         return str(error)
     return failure_reason(error) or "closed"
+
+
+class VisitorErrors:
+    """Logs the errors of one upstream's visitors.
+
+    Every reference leads to a line, although visitors must not be able to flood the log. Equal
+    errors therefore share a line, and those above the limit get the latest one of their type.
+    """
+
+    def __init__(self, upstream: str) -> None:
+        self._upstream = upstream
+        self._references: dict[str, dict[str, str]] = {}
+        """The references of the current interval, by the type and then the text of the error."""
+        self._began_s = -inf
+
+    def mask(self, error: ProxyError) -> ProxyError:
+        """Log an error, and return one with the same status and without the details."""
+        phrase = HTTPStatus(error.status).phrase
+        masked = ProxyError(error.kind, f"{phrase}. Reference: {self._log(error)}")
+        masked.grpc_code = error.grpc_code
+        return masked
+
+    def _log(self, error: ProxyError) -> str:
+        """Return the reference of an error's line, which is written first if it is new."""
+        now_s = monotonic()
+        if now_s - self._began_s >= LOG_EVERY_S:
+            self._began_s = now_s
+            self._references.clear()
+
+        text = error.text
+        references = self._references.setdefault(error.kind, {})
+        if text not in references and len(references) < LINES_MAX:
+            reference = references[text] = secrets.token_hex(6)
+            log.warning("Cannot forward to %s (reference %s). %s", self._upstream, reference, text)
+        return references.get(text) or next(reversed(references.values()))

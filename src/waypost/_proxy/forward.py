@@ -14,6 +14,11 @@ tried has one ``Attempt``, which receives the parts of the response (the *downlo
 
 The forwarder keeps a small request body, so that the next attempt can send it again. An instance
 may respond before it has read the whole request, so the upload can outlast the download.
+
+The tunnels that report the outcome of their call when their connections end.
+
+A tunnel copies bytes between the calling program (``client``) and an instance (``server``). Its
+``open_body`` is the balancer's record of the call, which stays open until the tunnel ends it.
 """
 
 import asyncio
@@ -21,7 +26,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol, TypeVar
 
-from waypost._calls.open_body import OpenBody
+from waypost._calls.open_body import OpenBody, OpenWebSocket
 from waypost._calls.reuse import is_event_stream
 from waypost._net.connection import BUFFER_BYTES
 from waypost._net.http.stream import (
@@ -35,11 +40,11 @@ from waypost._net.http.stream import (
     StreamError,
     without,
 )
+from waypost._net.tunnel import Tunnel, TunnelEnd
 from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.reports.statuses import RESET
 from waypost._proxy.blame import Ending, Side, Upload, cause_of
 from waypost._proxy.errors import ProxyError, bad_request, response_of
-from waypost._proxy.tunnel import CallTunnel, WebSocketTunnel
 
 RETRY_BYTES_MAX: Final = BUFFER_BYTES
 """The largest body that is kept for another attempt. It covers ordinary API requests."""
@@ -52,6 +57,44 @@ _NOT_IN_TRAILERS: Final = frozenset((
 _CONTINUE: Final = 100
 """The interim status that lets a caller with ``Expect: 100-continue`` send its body."""
 _H = TypeVar("_H", bound=Head)
+
+
+class CallTunnel(Tunnel):
+    """A tunnel that has failed if the server resets it while the client still sends."""
+
+    def __init__(self, client: TunnelEnd, server: TunnelEnd, open_body: OpenBody) -> None:
+        super().__init__(client, server)
+        self.open_body = open_body
+
+    def reset(self, _why: str, /) -> None:
+        """Reset both connections, which does not count against the instance."""
+        self.open_body.close()
+        self._client.reset_now()
+        self._server.reset_now()
+
+    def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
+        if client.is_lost or server.is_lost:
+            has_failed = server.is_broken and not client.has_eof
+            self.open_body.end_with(RESET if has_failed else "")
+
+
+class WebSocketTunnel(CallTunnel):
+    """A tunnel whose first close frame decides the outcome."""
+
+    def __init__(self, client: TunnelEnd, server: TunnelEnd, open_body: OpenBody) -> None:
+        super().__init__(client, server, open_body)
+        self._websocket = OpenWebSocket(open_body)
+
+    def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
+        websocket = self._websocket
+        if client.input:
+            websocket.note_sent(client.input)
+        if server.input:
+            websocket.note_received(server.input)
+        if client.has_eof or client.is_lost:
+            websocket.note_closed()
+        elif server.has_eof or server.is_lost:
+            websocket.note_lost()
 
 
 def _with_safe_trailers(part: Part[_H]) -> Part[_H]:

@@ -15,7 +15,7 @@ from waypost._lifecycle.settings import DRAIN_S, LOOK_S, STREAM_S
 from waypost._net.connection import keep_freed_buffers
 from waypost._net.event_loop import new_event_loop
 from waypost._os.open_files import raise_files_max
-from waypost._proxy.loop_errors import LoopErrors
+from waypost._proxy.errors import LoopErrors
 from waypost._proxy.outbound.callers import NewCaller
 from waypost._proxy.outbound.port import LocalPort, log
 from waypost._proxy.outbound.tcp_call import TcpCaller

@@ -13,8 +13,8 @@ from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.settings.options import connect_options
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._net.event_loop import new_event_loop
+from waypost._proxy.errors import LoopErrors
 from waypost._proxy.inbound.server import InboundProxy
-from waypost._proxy.loop_errors import LoopErrors
 from waypost.errors import Invalid
 
 _T = TypeVar("_T")

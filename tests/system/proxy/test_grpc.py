@@ -106,7 +106,7 @@ async def test_connection_to_a_draining_instance_closes(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To ``waypost run``, the reply to a ping of grpc-go 1.85 looks like a call in flight."""
-    monkeypatch.setattr("waypost._proxy.outbound.http2_pool.UNUSED_S", 3_600)
+    monkeypatch.setattr("waypost._proxy.outbound.pools.UNUSED_S", 3_600)
     address = str(server.native_address)
     async with grpc_replicas(count=1) as group, waypost.connect(address) as registry:
         registration = await registry.register("orders", port=group.ports[0])

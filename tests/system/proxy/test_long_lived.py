@@ -100,7 +100,7 @@ async def test_replaced_instance_loses_its_connections_without_an_error(
         await connection.register("a", connection.other_port)
         if kind == "response":
             assert await connection.is_open()
-            monkeypatch.setattr("waypost._proxy.outbound.resetter.LONG_LIVED_S", 0)
+            monkeypatch.setattr("waypost._proxy.outbound.resets.LONG_LIVED_S", 0)
         assert not await connection.is_open()
         await wait_until(lambda: counts.requests == 1, "the connection is reported")
     assert not counts.errors
@@ -182,7 +182,7 @@ async def test_reset_of_a_dead_machine_needs_two_signals(
         for signal in signals:
             assert await connection.is_open()
             if signal == "silence":
-                monkeypatch.setattr("waypost._proxy.outbound.resetter.is_unacknowledged", bool)
+                monkeypatch.setattr("waypost._proxy.outbound.resets.is_unacknowledged", bool)
             elif signal == "arrival":
                 await connection.register("c", connection.other_port)
             else:
@@ -221,7 +221,7 @@ async def test_static_instance_needs_no_tag(connection: Connection) -> None:
 async def test_stream_of_a_replaced_instance_ends_with_the_reason(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._proxy.outbound.resetter.LONG_LIVED_S", 0)
+    monkeypatch.setattr("waypost._proxy.outbound.resets.LONG_LIVED_S", 0)
     async with grpc_replicas() as group:
         await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
         async with (

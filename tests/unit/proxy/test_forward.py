@@ -15,8 +15,8 @@ from waypost._calls.balancer import router_of
 from waypost._client.consumer.traffic import ServiceTraffic
 from waypost._net.http.stream import CLOSED, Header, Part, StreamError
 from waypost._proxy.forward import RETRY_BYTES_MAX, Forwarder
+from waypost._proxy.outbound.callers import HttpHandler
 from waypost._proxy.outbound.dialer import Dialer
-from waypost._proxy.outbound.handler import HttpHandler
 from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.upstreams import Upstream
 

@@ -18,9 +18,9 @@ from waypost._calls.balancer import router_of
 from waypost._client.consumer.traffic import ServiceTraffic
 from waypost._net.http.stream import Header
 from waypost._protocol.reports.tally import Tally
-from waypost._proxy.outbound import grpc_attempts, grpc_call
+from waypost._proxy.outbound import grpc_call
+from waypost._proxy.outbound.callers import HttpHandler
 from waypost._proxy.outbound.dialer import Dialer
-from waypost._proxy.outbound.handler import HttpHandler
 from waypost._proxy.outbound.http2_caller import Http2Caller
 from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.upstreams import Upstream
@@ -37,7 +37,7 @@ def status(code: int, *more: Header) -> list[Header]:
 
 def pass_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = grpc_call.monotonic()
-    for module in grpc_call, grpc_attempts:
+    for module in grpc_call, grpc_call:
         monkeypatch.setattr(module, "monotonic", lambda: now_s + 60)
 
 

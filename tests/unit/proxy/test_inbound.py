@@ -23,7 +23,7 @@ from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._proxy.inbound import caller as inbound_caller
-from waypost._proxy.inbound.first_bytes import OpenRequests, needs_more
+from waypost._proxy.inbound.caller import OpenRequests, needs_more
 from waypost._proxy.outbound import dialer
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ from waypost._net.reusable_tls import ReusableTls
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.access.mutual_tls import LIFETIME_S, SPARE_S
 from waypost._proxy.errors import ProxyError
-from waypost._proxy.inbound import tls_caller
+from waypost._proxy.inbound import caller as tls_caller
 from waypost._proxy.inbound.entrance import AdmittedEnd
 from waypost._proxy.outbound import dialer
 

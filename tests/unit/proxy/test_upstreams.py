@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.ports import free_port
-from waypost._proxy.outbound import drivers
+from waypost._proxy.outbound import upstreams as drivers
 from waypost._proxy.outbound.upstreams import (
     loopback_exemptions,
     open_fixed,

@@ -12,23 +12,49 @@ may be late. The proxy therefore connects to the program, and follows the side t
 
 The proxy *reports* plaintext callers to the registry, to show whom enforcement would cut off. A
 caller that requests only open paths would keep working, so it is not reported.
+
+Inspects the first bytes that a caller sends to an inbound proxy.
+
+``needs_more`` tells whether they suffice to recognize a TLS hello or a GET request.
+``OpenRequests`` checks whether a plaintext caller requests only *open paths*, which anyone may
+request with GET even while mutual TLS is enforced.
+
+A connection to the inbound proxy that has begun with a TLS hello.
+
+An outbound proxy reuses its TLS connection for one connection of its program after another (see
+``reusable_tls``). Between two such uses, the TLS connection is a *spare*.
 """
 
 import asyncio
-from collections.abc import Callable
+import re
+import ssl
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from waypost._net.http.stream import HTTP2_SETTINGS
-from waypost._net.tls_hello import is_tls_hello
+from waypost._net.reusable_tls import ReusableTls
+from waypost._net.tls import TlsTransport
+from waypost._net.tls_hello import is_tls_hello, may_become_tls_hello
 from waypost._net.tunnel import Tunnel, TunnelEnd
+from waypost._protocol.access import mutual_tls
 from waypost._protocol.access.mutual_tls import SILENCE_S
-from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
-from waypost._proxy.inbound.first_bytes import GET, OpenRequests, needs_more
-from waypost._proxy.inbound.peers import Peer
+from waypost._proxy.inbound.admission import Peer
+from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance, protocol_of, send_and_close
 from waypost._proxy.inbound.program import CHECKS_PATH, Program
-from waypost._proxy.inbound.refusals import protocol_of, send_and_close
-from waypost._proxy.inbound.tls_caller import serve_tls
+
+GET: Final = re.compile(rb"GET (?P<path>\S+) (?P<version>HTTP/1\.[01])\r\n")
+_GET_PREFIX: Final = b"GET /"
+_GET_PREFIX_BYTES: Final = len(_GET_PREFIX)
+_LINE_BYTES_MAX: Final = 2_048
+"""The length at which a request line can no longer be that of an open path."""
+_HEAD_END: Final = re.compile(rb"\n\r?\n")
+"""Many servers also accept a line feed without a carriage return (RFC 9112, section 2.2)."""
+
+HANDSHAKE_S: Final = 10.0
+"""The time limit for a handshake, which allows for a few lost packets."""
+SPARES_MAX: Final = 1_024
+"""The number of spares of all callers together, which then take about 50 MB."""
 
 LATE_S: Final = 7.0
 """How much longer a caller may stay silent before it counts as plaintext.
@@ -49,6 +75,180 @@ _PendingReport = Literal["none", "greeted", "open paths"]
 - "open paths": The caller has only requested open paths. It is reported once it sends more than
   such requests.
 """
+
+
+def needs_more(received: bytes) -> bool:
+    """Return True if the bytes may still become a TLS hello, or the request line of a GET."""
+    return may_become_tls_hello(received) or _may_become_get(received)
+
+
+def _may_become_get(received: bytes) -> bool:
+    is_incomplete = b"\n" not in received and len(received) < _LINE_BYTES_MAX
+    return is_incomplete and _GET_PREFIX.startswith(received[:_GET_PREFIX_BYTES])
+
+
+class OpenRequests:
+    """Checks that a plaintext connection carries only GET requests for open paths."""
+
+    def __init__(self, open_paths: Collection[bytes]) -> None:
+        self._open_paths = open_paths
+        self._rest = b""
+        """The start of a request head whose end has not arrived yet."""
+
+    def feed_and_check(self, data: bytes) -> bool:
+        """Read more input. Return False if it has anything but GET requests for open paths."""
+        *heads, rest = _HEAD_END.split(self._rest + data)
+        self._rest = _shortened(rest)
+
+        # An incomplete head can be judged once its request line is complete, or cannot be a GET.
+        if not _may_become_get(rest):
+            heads.append(rest)
+        return all(self._is_open(head) for head in heads)
+
+    def _is_open(self, head: bytes) -> bool:
+        get = GET.match(head + b"\n")  # The split has removed the line feed of the last line.
+        return get is not None and get["path"] in self._open_paths
+
+
+def _shortened(head: bytes) -> bytes:
+    """Drop the headers of an incomplete head, so that it takes little memory.
+
+    The request line stays. So do the last two bytes, which may begin the empty line at the end.
+    """
+    request_line, newline, headers = head.partition(b"\n")
+    if len(headers) <= 2:
+        return head
+
+    # The dash stands for the omitted headers, so that no empty line appears in their place.
+    return request_line + newline + b"-" + headers[-2:]
+
+
+async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, address: str) -> None:
+    """Complete the TLS handshake that ``tcp.input`` begins, and then admit or deny the caller."""
+    try:
+        async with asyncio.timeout(HANDSHAKE_S):
+            await entrance.wait_for_turn()
+            if tcp.has_eof or tcp.transport.is_closing():
+                raise ConnectionResetError
+
+            # Hand the socket, and the bytes that ``tcp`` has already read, over to TLS.
+            context = entrance.context
+            tls = TlsTransport(context, None, is_mutual=True)
+            tcp.set_reading(True)
+            entrance.connections.discard(tcp)
+            tls.take_over(tcp.transport, tcp.input)
+            await tls.handshake
+
+        peer = _peer_of(address, tls.peer_certificate)
+        caller = AdmittedEnd(entrance.connections)
+        has_new_context = context is not entrance.context
+        if has_new_context and peer.issuer not in entrance.issuers:
+            # The proxy has renewed its own certificate during the handshake, and no longer trusts
+            # the issuer of the caller's.
+            raise ConnectionResetError
+
+        if tls.protocol_name == mutual_tls.PROXIED:  # The caller is an outbound proxy.
+            FromOutboundProxy(entrance, program, tls, peer, context).start(caller)
+        else:
+            tls.start(caller)
+    except ssl.SSLError as error:  # The transport closes after the caller has read the alert.
+        why = getattr(error, "verify_message", "") or error.reason
+        entrance.warn("TLS", f"The TLS handshake with {address} has failed ({why}).")
+        entrance.log_access(Peer(address), "refused", "failed handshake")
+    except OSError:
+        entrance.log_access(Peer(address), "refused", "failed handshake")
+        tcp.transport.abort()
+    else:
+        await _admit(entrance, program, caller, peer, tls.protocol_name)
+
+
+async def _admit(
+    entrance: Entrance, program: Program, caller: AdmittedEnd, peer: Peer, protocol: str
+) -> None:
+    """Connect a caller to the program if its identity may call the service, or deny it."""
+    authorizer = entrance.authorizer
+    if not authorizer.admits(peer):
+        await authorizer.refresh_for(peer)  # The caller may have just been granted access.
+    authorizer.recent_callers.add(peer)
+
+    if not authorizer.admits(peer):
+        entrance.deny(caller, peer, protocol)
+        return
+
+    caller.peer = peer
+    caller.is_reported = True
+    end = await entrance.connect(program)
+    entrance.log_access(peer, "admitted" if end else "failed")
+    entrance.join(caller, end, program, protocol)
+
+
+class FromOutboundProxy(ReusableTls):
+    """The TLS connection of an outbound proxy, which carries one use after another.
+
+    The base class calls ``on_spare`` when a use has ended, and ``on_begin`` when the next begins.
+    The connection is reused only while a new handshake would have the same result. Closing a spare
+    never fails a call, because the outbound proxy then opens a new connection.
+    """
+
+    spare_s_max = 2 * mutual_tls.SPARE_S  # The caller normally closes first.
+    _task: asyncio.Task[None]
+
+    def __init__(
+        self,
+        entrance: Entrance,
+        program: Program,
+        tls: TlsTransport,
+        peer: Peer,
+        context: ssl.SSLContext,
+    ) -> None:
+        super().__init__(entrance.connections, tls)
+        self._entrance = entrance
+        self._program = program
+        self._context = context
+        self.peer = peer
+
+    @property
+    def is_reusable(self) -> bool:
+        entrance = self._entrance
+        is_current = entrance.program is self._program and entrance.context is self._context
+        return is_current and not self.has_expired and entrance.authorizer.admits(self.peer)
+
+    def on_spare(self) -> None:
+        if self.is_reusable and len(self._entrance.spares) < SPARES_MAX:
+            self._entrance.spares.add(self)
+        else:
+            self.close()
+
+    def on_begin(self) -> None:
+        self._entrance.spares.discard(self)
+        if not self.is_reusable:
+            self.close()
+            return
+
+        caller = AdmittedEnd(self.open_connections)
+        self.begin(caller)
+        self._task = self.loop.create_task(
+            _admit(self._entrance, self._program, caller, self.peer, mutual_tls.PROXIED)
+        )
+
+    def close(self) -> None:
+        self._entrance.spares.discard(self)
+        super().close()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._entrance.spares.discard(self)
+        super().connection_lost(exc)
+
+
+def _peer_of(address: str, certificate: Mapping[str, Any]) -> Peer:
+    """Read a verified certificate, in the format of ``SSLSocket.getpeercert``."""
+    subject: dict[str, str] = {}
+    for attributes in certificate["subject"]:
+        subject.update(attributes)
+
+    alternative_names = dict(certificate.get("subjectAltName", ()))
+    name = mutual_tls.identity_in(alternative_names.get("URI", ""))
+    return Peer(address, name, subject.get("serialNumber", ""), certificate["issuer"])
 
 
 class InboundCaller(AdmittedEnd):

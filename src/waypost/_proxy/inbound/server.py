@@ -27,12 +27,10 @@ from waypost._lifecycle.settings import LOOK_S
 from waypost._net.connection import Connection, keep_freed_buffers
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._protocol.access import mutual_tls
-from waypost._proxy.inbound.admission import Authorizer
-from waypost._proxy.inbound.caller import InboundCaller
+from waypost._proxy.inbound.admission import Authorizer, Peer
+from waypost._proxy.inbound.caller import FromOutboundProxy, InboundCaller
 from waypost._proxy.inbound.entrance import AdmittedEnd, Entrance
-from waypost._proxy.inbound.peers import Peer
 from waypost._proxy.inbound.program import Program
-from waypost._proxy.inbound.tls_caller import FromOutboundProxy
 from waypost.errors import WaypostError
 from waypost.model import ServiceName
 

@@ -29,26 +29,78 @@ page that has requested it, such as a frame or the result of a form.
 A cookie can select only a version that gets calls anyway.
 
 Source: RFC 9111 (caching).
+
+The cookies that keep the requests of a web page on one version. See ``pages``.
+
+A cookie holds all of the state, so the requests of a page may pass through different proxies. The
+proxy removes its cookies from a request, so the service never receives them.
+
+A *tag* is a short hash of a name. The name of a cookie contains the tag of the service, because
+several services can share a host. There are two cookies:
+
+- A page sets ``waypost-SERVICE_TAG=VERSION_TAG.LOAD_ID``, where the id identifies the page load.
+- A redirect sets ``waypost-SERVICE_TAG-next=VERSION_TAG.LOAD_ID.COUNT``, where the count is the
+  number of redirects so far.
+
+Source: RFC 6265.
+
+Tells from a request's headers whether a browser wants a page, code or an image.
+
+While several versions of a service get calls, the balancer picks a version for each "page", and the
+browser's other requests follow it. See ``pages``.
+
+Source: W3C Fetch Metadata Request Headers.
+
+Asks another version of a service for a file or a route that one version lacks.
+
+Two versions of a web site normally have different scripts, styles and images. While both get calls,
+a browser may request a file from the version that does not have it. The same goes for the URLs of
+a page's data and forms. See ``pages``.
 """
 
-from typing import Final
+from secrets import token_hex
+from typing import Final, Literal, NamedTuple
+from zlib import crc32
 
+from msgspec.structs import replace
+
+from waypost._balance.endpoint import TrackedEndpoint
+from waypost._balance.outcome import Outcome
+from waypost._calls.call import BalancedCall
+from waypost._calls.failover import Step
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._net.http.stream import Request, Response
 from waypost._protocol.calls.call_target import PAGE_HEADER
 from waypost._protocol.reports.page_loads import PagePart
+from waypost._protocol.reports.statuses import status_of_http
+from waypost._proxy.forward import Attempt
 from waypost._proxy.outbound.own_pages import OwnPages, is_same_origin
-from waypost._proxy.outbound.page_cookies import (
-    Load,
-    cookie_names,
-    cookie_value,
-    expire_cookie,
-    load_in,
-    new_load_id,
-    set_cookie,
-    take_cookies,
-)
-from waypost._proxy.outbound.page_purpose import Purpose, has_file_suffix, purpose_of
+
+COOKIE_PREFIX: Final = b"waypost-"
+_LOAD_ID_BYTES: Final = 8
+"""The random bytes that identify a page load, which are enough to prevent collisions."""
+_LOAD_ID_CHARS: Final = 2 * _LOAD_ID_BYTES
+
+Purpose = Literal["page", "dependent page", "code", "image", "other"]
+"""The use that a browser makes of a response.
+
+A dependent page, such as a frame or the result of a form, belongs to the page that has requested
+it. Code is a script, a style or a font.
+"""
+_PURPOSES: Final[dict[bytes, Purpose]] = {
+    b"document": "page",
+    b"frame": "dependent page",
+    b"iframe": "dependent page",
+    b"script": "code",
+    b"worker": "code",
+    b"sharedworker": "code",
+    b"style": "code",
+    b"font": "code",
+    b"image": "image",
+}
+"""The purposes by the value of ``Sec-Fetch-Dest``."""
+_CODE_SUFFIXES: Final = b".js", b".mjs", b".css", b".woff2", b".woff", b".ttf", b".otf"
+_IMAGE_SUFFIXES: Final = b".avif", b".gif", b".ico", b".jpeg", b".jpg", b".png", b".svg", b".webp"
 
 NO_PAGE_LOAD: Final = PagePart()
 """Marks an attempt that a rollout counts neither as a call nor as a part of any page load."""
@@ -80,6 +132,129 @@ _VAGUE_TYPES: Final = "", "application/octet-stream", "binary/octet-stream"
 _FILE_STATUSES: Final = 200, 206, 304
 _PAGE_HEADER: Final = PAGE_HEADER.encode()
 """The header with which the proxy marks a page's other requests."""
+
+
+class Load(NamedTuple):
+    """A page load, as a cookie describes it."""
+
+    version: str
+    id: bytes
+    """A random value, or b"" if the load has already failed or was not seen."""
+    redirects: int
+    """The number of redirects in a row that have led to this request."""
+
+
+def _tag(name: str) -> bytes:
+    """Return a short form of any name, which is valid in a cookie."""
+    return b"%08x" % crc32(name.encode())
+
+
+def cookie_names(service: str) -> tuple[bytes, bytes]:
+    """Return the names of the cookies that a page and a redirect set."""
+    name = COOKIE_PREFIX + _tag(service)
+    return name, name + b"-next"
+
+
+def new_load_id() -> bytes:
+    return token_hex(_LOAD_ID_BYTES).encode()
+
+
+def cookie_value(version: str, load_id: bytes) -> bytes:
+    return _tag(version) + b"." + load_id
+
+
+def load_in(cookie: bytes, versions: frozenset[str]) -> Load | None:
+    """Parse a cookie. Return None if it names none of the versions that share the calls."""
+    tag, _, rest = cookie.partition(b".")
+    load_id, _, count = rest.partition(b".")
+    is_valid_count = len(count) <= 2 and count.isdigit()  # A client can send any value.
+    redirects = int(count) if is_valid_count else 0
+
+    for version in versions:
+        if _tag(version) == tag:
+            return Load(version, load_id[:_LOAD_ID_CHARS], redirects)
+    return None
+
+
+def take_cookies(request: Request, service: str) -> dict[bytes, bytes]:
+    """Remove the proxy's cookies for a service from a request, and return them by name."""
+    names = cookie_names(service)
+    taken: dict[bytes, bytes] = {}
+    others: list[bytes] = []
+    # HTTP/2 may have a field for each cookie, and ``by_name`` would join them with commas.
+    fields = [value for name, value in request.headers if name.lower() == b"cookie"]
+    for cookie in map(bytes.strip, b";".join(fields).split(b";")):
+        name, _, value = cookie.partition(b"=")
+        if name in names:
+            taken[name] = value
+        elif cookie:
+            others.append(cookie)
+
+    if taken:
+        request.remove((b"cookie",))
+        if others:
+            request.set(b"Cookie", b"; ".join(others))
+    return taken
+
+
+def set_cookie(response: Response, name: bytes, value: bytes, seconds: int) -> None:
+    cookie = b"%s=%s; Path=/; Max-Age=%d; HttpOnly; SameSite=Lax" % (name, value, seconds)
+    response.headers.append((b"Set-Cookie", cookie))  # ``set`` would remove the program's cookies.
+
+
+def expire_cookie(response: Response, name: bytes) -> None:
+    set_cookie(response, name, value=b"", seconds=0)
+
+
+def purpose_of(request: Request) -> Purpose:
+    """Return the purpose of a browser's request, or "other" for any other client's."""
+    destination = request.by_name.get(b"sec-fetch-dest", b"empty")
+    if destination == b"empty":
+        purpose = _guess_purpose(request)
+    else:
+        purpose = _PURPOSES.get(destination, "other")
+
+    is_get = request.method == b"GET"
+    if purpose == "page":
+        # A prefetch must not move the page that is still open to another version.
+        return "page" if is_get and not _is_prefetch(request) else "dependent page"
+    if purpose in ("code", "image") and not is_get:
+        return "other"
+    return purpose
+
+
+def _guess_purpose(request: Request) -> Purpose:
+    """Derive the purpose from older headers and the path.
+
+    Browsers send ``Sec-Fetch-Dest`` only over HTTPS and to localhost. In Chromium, it is ``empty``
+    for a prefetch, and for every request that a service worker passes on.
+    """
+    fields = request.by_name
+    if not fields.get(b"user-agent", b"").startswith(b"Mozilla/"):
+        return "other"
+
+    accepted = fields.get(b"accept", b"")
+    # A script that fetches HTML accepts it too, but only a navigation offers an upgrade to HTTPS.
+    is_like_page = accepted.startswith(b"text/html") and b"upgrade-insecure-requests" in fields
+    if is_like_page and not _is_prefetch(request):  # A prefetch of any file has these headers.
+        return "page"
+
+    path = request.target.partition(b"?")[0].lower()
+    if accepted.startswith(b"image/") or path.endswith(_IMAGE_SUFFIXES):
+        return "image"
+    if accepted.startswith(b"text/css") or path.endswith(_CODE_SUFFIXES):
+        return "code"
+    # A prefetch whose path names no known type of file is probably for a page.
+    return "page" if is_like_page else "other"
+
+
+def has_file_suffix(request: Request) -> bool:
+    """Return True if a request's path ends like that of a script, a style, a font or an image."""
+    return request.target.partition(b"?")[0].lower().endswith(_CODE_SUFFIXES + _IMAGE_SUFFIXES)
+
+
+def _is_prefetch(request: Request) -> bool:
+    return b"sec-purpose" in request.by_name
 
 
 def page_request_of(
@@ -304,3 +479,63 @@ def _forbid_caching(response: Response) -> None:
 
 def _is_cache_header(name: bytes) -> bool:
     return name in _CACHE_HEADERS or name.endswith(b"-cache-control")  # As in CDN-Cache-Control
+
+
+def after_page_response(
+    call: BalancedCall[Attempt], page: PageRequest, started: StartedCall, attempt: Attempt
+) -> Step | None:
+    """Record a response, and return the call's next step.
+
+    ``attempt`` has the response, and ``started`` is the balancer's record of that attempt.
+
+    Return None if the caller gets this response. If the version lacks the requested file, the next
+    step is an instance of another version. That happens at most once in a call.
+    """
+    response = attempt.response
+    assert response is not None
+    page.mark(response, started.instance.version)
+
+    if not page.is_lacking(response):
+        return call.after_response(started, attempt)
+    if not call.can_resend or not page.may_ask_another(response):
+        return call.after_response(_outside_page_load(started), attempt)
+
+    first_miss = page.started_without_file
+    if first_miss is None:
+        other = _pick_other_version(call, started)
+        if other is not None:
+            page.started_without_file = started
+            _end_outside_page_load(call, started, response.status)
+            return other
+    elif first_miss.instance.version != started.instance.version:
+        # Both versions lack the file, so it is really missing. Count the earlier attempt too.
+        started.service.traffic.count_missing_file(first_miss)
+    return call.after_response(started, attempt)
+
+
+def _pick_other_version(
+    call: BalancedCall[Attempt], started: StartedCall
+) -> TrackedEndpoint | None:
+    for version in started.service.pool.shared_versions - {started.instance.version}:
+        if (endpoint := call.pick_of(version)) is not None:
+            return endpoint
+    return None
+
+
+def _outside_page_load(started: StartedCall) -> StartedCall:
+    """Return a record that replaces an answered attempt's, and counts for no page load."""
+    started.service.traffic.note_response(started)
+    return replace(started, page_part=NO_PAGE_LOAD)
+
+
+def _end_outside_page_load(call: BalancedCall[Attempt], started: StartedCall, code: int) -> None:
+    """End an attempt whose version lacks a file, without counting it for a page load.
+
+    Versions normally differ in their files, so a rollout must not hold this against one.
+    """
+    without_page = _outside_page_load(started)
+
+    status = status_of_http(code)  # This is "" if the code means success.
+    outcome: Outcome = "client_error" if status else "success"
+    call.end(without_page, outcome, status=status, error_name=status, has_response=True)
+    call.limit_to_time_left()  # The next attempt must end by the deadline of the call.

@@ -23,19 +23,14 @@ from waypost._os.log_limit import LogLimit
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.calls.destinations import GrpcPort
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost._proxy.errors import ProxyError
-from waypost._proxy.forward import Attempt
-from waypost._proxy.loop_errors import LOG_EVERY_S
+from waypost._proxy.errors import LOG_EVERY_S, ProxyError, VisitorErrors
+from waypost._proxy.forward import Attempt, CallTunnel
 from waypost._proxy.outbound.dialer import Dialer
 from waypost._proxy.outbound.hosts import Hosts
-from waypost._proxy.outbound.http1_pool import Http1Pool
-from waypost._proxy.outbound.http2_pool import Http2Pool
 from waypost._proxy.outbound.own_pages import OwnPages
-from waypost._proxy.outbound.pools import Pool
-from waypost._proxy.outbound.resetter import Resetter
+from waypost._proxy.outbound.pools import Http1Pool, Http2Pool, Pool
+from waypost._proxy.outbound.resets import Resetter
 from waypost._proxy.outbound.upstreams import Upstream
-from waypost._proxy.outbound.visitor_errors import VisitorErrors
-from waypost._proxy.tunnel import CallTunnel
 from waypost.errors import WaypostError
 
 log = SafeLogger("waypost.client")

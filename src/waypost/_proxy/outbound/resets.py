@@ -6,21 +6,41 @@ instance (``is_doubted``), it may just have lost contact with it. That justifies
 connection's packets are not acknowledged either.
 
 Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a timeout.
+
+Resets a local port's long-lived connections, so that their callers move to another instance.
+
+A connection is reset for one of two reasons:
+
+- Its instance is *wrong*, for example because it was replaced or its version was rejected.
+  ``resets.why_wrong`` has the rules.
+- It is *dead*: its packets are not acknowledged, and the registry also suggests a failure.
+
+In both cases, the connection stays open unless a new one would reach a healthy instance.
 """
 
 from collections.abc import Iterable
 from math import inf
+from time import monotonic, monotonic_ns
 from typing import Final
 
+from waypost._client.consumer.service import LiveService
+from waypost._net.connection import Connections
+from waypost._net.host_port import join_host_port
+from waypost._net.keepalive import SILENCE_S, UNACKNOWLEDGED_S, is_unacknowledged
+from waypost._os.log_limit import LogLimit
 from waypost._protocol.overrides import is_maintenance
 from waypost._protocol.routing.preference import REJECTED, tier_of
 from waypost._protocol.routing.queries import matching
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._proxy.errors import log
+from waypost._proxy.forward import Attempt, CallTunnel
 from waypost.model import SITE_KEY, Instance, Query, Record, is_pickable
 
 LONG_LIVED_S: Final = 60
 """The age from which a response is reset. A younger one will probably end by itself."""
+
+_DEAD: Final = f"its machine has acknowledged nothing for {UNACKNOWLEDGED_S} s"
 
 
 def why_wrong(
@@ -96,3 +116,96 @@ def has_replacement(
 
 def _address_of(instance: Instance) -> tuple[str, int]:
     return instance.host, instance.port
+
+
+class Resetter:
+    """Finds and resets the wrong and the dead connections of one local port."""
+
+    def __init__(self, log_limit: LogLimit) -> None:
+        self._log_limit = log_limit
+        self._arrivals: dict[LiveService, Arrivals] = {}
+        """For each service with connections, the record of when it last got a new instance."""
+
+    def reset_wrong_calls(self, open_calls: Iterable[CallTunnel | Attempt]) -> None:
+        """Reset the tunnels and the long-lived HTTP responses whose instance is wrong."""
+        # Many calls share an instance, so its reason is determined only once. "" means no reset.
+        reasons = dict[tuple[LiveService, str, str, int], str]()
+        young_since_ns = monotonic_ns() - LONG_LIVED_S * 1e9
+        for call in list(open_calls):
+            started = None if call.open_body is None else call.open_body.started
+            if started is None:  # The call has ended.
+                continue
+            is_young_response = isinstance(call, Attempt) and started.began_ns > young_since_ns
+            if is_young_response:
+                continue
+
+            service = started.service
+            instance = started.instance
+            key = service, instance.id, instance.host, instance.port
+            if key not in reasons:
+                reasons[key] = self._why_reset(service, instance)
+            if reasons[key]:
+                call.reset(reasons[key])
+
+    def _why_reset(self, service: LiveService, instance: Instance) -> str:
+        """Return and log the reason to reset the connections to an instance, or return ""."""
+        view = service.live_view
+        if view.is_static:  # Its instances have no tags, and nothing is known about them.
+            return ""
+        record = view.view.records.get((instance.service, instance.id))
+        why = why_wrong(instance, record, service.query, view.rule)
+        return why if why and self._approve_and_log_reset(service, instance, why) else ""
+
+    def reset_dead_connections(self, connections: Connections) -> None:
+        """Time out the connections to a silent machine, if the registry also suggests a failure."""
+        # A connection to an instance has a label, which is the pair (service, instance).
+        labeled = [connection for connection in connections if connection.label is not None]
+        labels = [connection.label for connection in labeled]
+        now_s = monotonic()
+        self._update_arrivals({service for service, _ in labels}, now_s)
+
+        for connection in labeled:
+            service, instance = connection.label
+            is_suspected = self._suggests_failure(service, instance, now_s)
+            is_dead = is_suspected and is_unacknowledged(connection.transport)
+            if is_dead and self._approve_and_log_reset(service, instance, _DEAD):
+                connection.time_out()
+
+    def _update_arrivals(self, services: set[LiveService], now_s: float) -> None:
+        """Follow the healthy instances of these services, and forget all other services."""
+        self._arrivals = {
+            service: self._arrivals.get(service) or Arrivals() for service in services
+        }
+        for service, arrivals in self._arrivals.items():
+            arrivals.update((endpoint.record for endpoint in service.pool.serving), now_s)
+
+    def _suggests_failure(self, service: LiveService, instance: Instance, now_s: float) -> bool:
+        """Return True if the registry doubts an instance, or a possible replacement is new."""
+        view = service.live_view
+        if not view.watch_id:  # The registry is down, or there is none.
+            return False
+
+        record = view.view.records.get((instance.service, instance.id))
+        # A new instance may be a standby that has taken over, before the registry notices the
+        # failure. After ``SILENCE_S``, the keepalive ends a connection to a dead machine anyway.
+        has_newcomer = now_s - self._arrivals[service].latest_s < SILENCE_S
+        return has_newcomer or is_doubted(instance, record)
+
+    def _approve_and_log_reset(self, service: LiveService, instance: Instance, why: str) -> bool:
+        """Return True, and log the reason, if a new connection would reach a healthy instance."""
+        now_ns = monotonic_ns()
+        not_ejected = (
+            endpoint.record
+            for endpoint in service.pool.serving
+            if endpoint.ejection.returns_ns <= now_ns
+        )
+        if not has_replacement(instance, not_ejected, service.live_view.rule):
+            return False
+
+        if self._log_limit.admit(f"reset {why}", monotonic()):
+            address = join_host_port(instance.host, instance.port)
+            log.warning(
+                "Resetting connections to %s/%s at %s, because %s.",
+                instance.service, instance.id, address, why,
+            )  # fmt: skip
+        return True

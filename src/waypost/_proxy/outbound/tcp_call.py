@@ -29,10 +29,10 @@ from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.calls.destinations import tcp_destination_of
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.errors import ProxyError
+from waypost._proxy.forward import CallTunnel
 from waypost._proxy.outbound.callers import serve_http2
 from waypost._proxy.outbound.port import LocalPort
 from waypost._proxy.outbound.proxy_call import ProxyCall
-from waypost._proxy.tunnel import CallTunnel
 
 _PREFACE_S: Final = 0.5
 """How long a silent caller has to send a preface, if no instance can be reached.
