@@ -36,7 +36,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "2",
         "stale-append-truncates-the-log",
-        _C + "merge",
+        _C + "follower",
         "    if first_new > last:\n        return last\n",
         "    if first_new > last:\n        if last < log.last and last > state.commit:\n"
         "            log.truncate(last + 1)\n            state.journal.rewrite(last + 1)\n"
@@ -46,7 +46,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "3",
         "merge-reads-a-compacted-entry",
-        _C + "merge",
+        _C + "follower",
         "range(max(first, last_skipped + 1), after_last)",
         "range(first, after_last)",
         ("walk",),
@@ -83,14 +83,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "6",
         "match-index-decreases",
-        _C + "progress",
+        _C + "leader",
         "self.match = max(self.match, match)\n        window",
         "self.match = match\n        window",
     ),
     Mutant(
         "7",
         "half-is-a-majority",
-        _C + "quorum",
+        _C + "member_state",
         "return members // 2 + 1",
         "return (members + 1) // 2",
         ("walk",),
@@ -98,7 +98,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "7",
         "quorum-is-one-member-short",
-        _C + "quorum",
+        _C + "member_state",
         "return sorted(values, reverse=True)[quorum - 1]",
         "return sorted(values, reverse=True)[max(0, quorum - 2)]",
     ),
@@ -172,7 +172,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "18",
         "duplicate-promise-counts-twice",
-        _C + "campaign",
+        _C + "roles",
         "self.promises.setdefault(src, promise)",
         "self.promises[src + 1_000_000 * len(self.promises)] = promise",
     ),
@@ -238,7 +238,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "27",
         "promise-to-another-ballot-counts",
-        _C + "campaign",
+        _C + "roles",
         "return promise.ok and promise.ballot == self.ballot and promise.pre == self.is_pre",
         "return promise.ok",
     ),
@@ -303,14 +303,14 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "30",
         "leader-with-a-stalled-disk-stays",
-        _C + "transfer",
+        _C + "leader",
         "if stalled > 2 * election:",
         "if stalled > 2000 * election:",
     ),
     Mutant(
         "30",
         "slow-leader-resigns-although-no-disk-is-faster",
-        _C + "transfer",
+        _C + "leader",
         "if stalled > 2 * election:",
         "if stalled > 5 * election // 2:\n            return False\n        if False:",
         ("tests/system/simulator/test_slow_disks.py", "simulate"),
