@@ -99,7 +99,7 @@ def test_cleanup_after_an_interruption_shows_its_progress(
     lines = list[str]()
     has_told = threading.Event()
 
-    def tell(line: str) -> None:
+    def warn(line: str) -> None:
         lines.append(fleet.plain(line))
         has_told.set()
 
@@ -111,7 +111,7 @@ def test_cleanup_after_an_interruption_shows_its_progress(
     fleet.after["start mail r2 m1"] = fleet.kill
     fleet.after["stop mail r2 m1"] = drain
     monkeypatch.setattr(unit_stopper, "PROGRESS_S", 0.01)
-    monkeypatch.setattr(unit_stopper, "tell", tell)
+    monkeypatch.setattr(unit_stopper, "warn", warn)
 
     assert not fleet.deploy("r2")
 

@@ -27,9 +27,9 @@ from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._deploy.on_machine.unit_files import UnitFiles
-from waypost._deploy.on_machine.unit_stopper import tell
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import states_of, systemctl
+from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation
 
@@ -137,7 +137,7 @@ class AcceptedPrograms:
         if has_format_1:
             mark = marks.get(unit_names[0])
             if mark and migration.ignores_its_port(self._release.programs[name], mark):
-                tell(
+                warn(
                     f"{self._machine}: {name} does not listen on $PORT, so its units keep the "
                     "earlier build of Waypost. Add its port to its table, as in port = 5432."
                 )
@@ -185,7 +185,7 @@ class AcceptedPrograms:
                     restarted.append(name)
 
             if paths:
-                tell(
+                warn(
                     f"{self._machine}: {name} had lost {', '.join(sorted(paths))}, because that "
                     f"was replaced in {accepted.folder}. It is mounted again."
                 )

@@ -31,11 +31,12 @@ from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder, local_spec_of
 from waypost._deploy.on_machine.trial_units import TrialUnits
 from waypost._deploy.on_machine.unit_files import UnitFiles
-from waypost._deploy.on_machine.unit_stopper import UnitStopper, tell
+from waypost._deploy.on_machine.unit_stopper import UnitStopper
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import reload_units, states_of, systemctl
 from waypost._os.machine_id import machine_id
+from waypost._os.terminal import warn
 from waypost._protocol.native.applications import Confirmation, environment_of
 
 _NAMED_FILES_MAX: Final = 10
@@ -168,7 +169,7 @@ class Installation:
     def _warn_of_open_ports(self) -> None:
         if not self._has_warned_of_ports and (fault := neighbors.fault(self._root)):
             self._has_warned_of_ports = True
-            tell(
+            warn(
                 f"{self._machine}: The programs here can reach each other's proxies and bypass "
                 f"mutual TLS, because Waypost's firewall rules are missing. {fault}"
             )
@@ -228,13 +229,13 @@ class Installation:
         if unreadable := self._volumes.unreadable_files():
             more = len(unreadable) - _NAMED_FILES_MAX
             names = ", ".join(unreadable[:_NAMED_FILES_MAX]) + (f" and {more} more" * (more > 0))
-            tell(
+            warn(
                 f"{self._machine}: The volumes and temporary paths do not get {names}, which their "
                 "programs cannot read in the release. If a program needs such a file, copy it "
                 "into the volume, or make it readable for a temporary path."
             )
         if hidden := self._volumes.hidden_files():
-            tell(
+            warn(
                 f"{self._machine}: A volume hides the release's {hidden[0]}, because only a new "
                 "volume gets the release's files. Copy it into the volume, or move it elsewhere."
             )

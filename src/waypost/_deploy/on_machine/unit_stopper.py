@@ -5,7 +5,7 @@ A unit may need minutes to *drain*, which means to finish its work after the sto
 
 import threading
 from collections.abc import Collection, Generator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from waypost._deploy.messages import PROGRESS_S
@@ -68,7 +68,7 @@ class UnitStopper:
                 continue
 
             self._reported_kills.add(title)
-            tell(
+            warn(
                 f"{self._machine}: {title} {KILLED_AT_STOP}. Its unfinished work may be lost. "
                 "Raise drain in its table, or set the stop_signal that it obeys."
             )
@@ -77,12 +77,6 @@ class UnitStopper:
         """Return the program and version of some units, as in "api 1.2", without duplicates."""
         marks = self._files.marks() if names else {}
         return sorted({f"{marks[unit].program} {marks[unit].version}" for unit in names})
-
-
-def tell(text: str) -> None:
-    """Add a line to the command's output, or do nothing if the command has ended."""
-    with suppress(OSError):
-        warn(text)
 
 
 @contextmanager
@@ -94,7 +88,7 @@ def _reminders(text: str) -> Generator[None]:
         elapsed_s = 0.0
         while not has_ended.wait(PROGRESS_S):
             elapsed_s += PROGRESS_S
-            tell(f"{text} ({elapsed_s:g} s).")
+            warn(f"{text} ({elapsed_s:g} s).")
 
     threading.Thread(target=remind, daemon=True).start()
     try:
