@@ -167,7 +167,7 @@ async def test_renewal_at_any_node_reaches_the_sessions_owner(
             await cluster.up[each].node.barrier()
         retained = cluster.up[name].node.catalog.sessions.find(session)
         assert retained is not None
-        held = cluster.up[retained.node].node.owned(session)
+        held = cluster.up[retained.node].node.tracked_session(session)
         assert held is not None
         assert held.last_contact_ns >= before
     await lock_sessions(cluster, cluster.names[0]).close(holder)

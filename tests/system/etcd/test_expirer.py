@@ -22,7 +22,7 @@ async def attach(server: EtcdNode, session: str, n: int) -> None:
     """Open a session at a node, and register an instance in it."""
     attachment = await open_session(server, session, TTL_MS)
     assert isinstance(attachment, int)
-    server.node.own_session(session, attachment, TTL_MS, 0, None)
+    server.node.track_session(session, attachment, TTL_MS, 0, None)
     instance = Instance("orders", f"o-{n}", "127.1.0.1", 8000 + n)
     await server.registry.write([Register(instance, session)])
 

@@ -27,7 +27,7 @@ from waypost._server.catalog.session_ids import session_of
 from waypost._server.registry.auth.principals import PROTOCOL, Principal, origin_of
 from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.registry.writes.replica import Owner
+from waypost._server.registry.writes.replica import OutcomeReceiver
 from waypost.errors import UnknownSession, WaypostError
 from waypost.model import GRACE_MS_DEFAULT, Attachment, Record, SessionId
 
@@ -67,7 +67,9 @@ class ClientInstances:
 
     # The fast path
 
-    def offer(self, call: int, request: Message, principal: Principal | None, owner: Owner) -> bool:
+    def offer(
+        self, call: int, request: Message, principal: Principal | None, owner: OutcomeReceiver
+    ) -> bool:
         """Submit a simple registration to the log. Return False if it needs the slow path.
 
         The node calls ``owner.completed`` or ``owner.failed`` with the id ``call``. It may call
@@ -164,7 +166,7 @@ class ClientInstances:
         if record is None or is_ephemeral(record) != host.ephemeral:
             return
 
-        owned = self._node.owned(record.session)
+        owned = self._node.tracked_session(record.session)
         holder = None if owned is None else owned.connection
         # Nothing is removed if another connection on this node holds the instance, or if another
         # connection has taken it over from this one.
@@ -242,7 +244,7 @@ class ClientInstances:
             done = await write_for(node, principal, [attach])
             attachment = Attachment(unwrap(done.outcomes[0]))
             origin = origin_of(connection.client_info.address, principal)
-            node.own_session(session, attachment, lease_ms, attach.grace_ms, connection, origin)
+            node.track_session(session, attachment, lease_ms, attach.grace_ms, connection, origin)
             self._sessions[principal] = session
 
         if connection.is_closed:

@@ -93,7 +93,7 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     if catalog.overrides.gone:
         overrides.expire(catalog)
     if catalog.overrides.hosts:
-        host_drains.expire(catalog, before_ms)
+        host_drains.expire_host_drains(catalog, before_ms)
 
     if batch.wall_ms:
         catalog.wall_ms = batch.wall_ms
@@ -117,7 +117,7 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 
     # Repeat the decisions that depend on the instances which the writes may have changed.
     if catalog.checks.timed_out:
-        timeouts.review(catalog)
+        timeouts.review_timeouts(catalog)
     if catalog.routing_rules:
         routing.review_canaries(catalog)
     if catalog.crashes:

@@ -8,7 +8,7 @@ outcomes and their size. A full table evicts old writes.
 from collections import Counter
 from typing import Final
 
-from waypost._server.catalog.client_fairness import identity_of_client, keys_to_evict
+from waypost._server.catalog.client_fairness import _keys_to_evict, identity_of_client
 from waypost._server.indexes import add_count
 
 BULK_MAX: Final = 1 << 20
@@ -71,7 +71,7 @@ class BulkTable:
     def trim(self) -> None:
         """Evict old writes until the table is within its limits."""
         while self._count > self._count_max or self._bytes > BULK_BYTES_MAX:
-            for oldest in keys_to_evict(self.writes, self._bytes_by_identity, _identity_of_write):
+            for oldest in _keys_to_evict(self.writes, self._bytes_by_identity, _identity_of_write):
                 self.drop(oldest)
 
 

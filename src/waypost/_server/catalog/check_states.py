@@ -6,7 +6,7 @@ A new check is critical until it has a result. Three flags say why a check is cr
 - ``is_silent``: Nothing has arrived, as when a TTL check is not renewed. The instance may still be
   running, so at first it is only suspect, and not critical.
 - ``has_timed_out``: A probe of an instance has timed out, perhaps only because all workers of the
-  instance are busy. ``timeouts.review`` later decides whether such a check stays silent.
+  instance are busy. ``timeouts.review_timeouts`` later decides whether such a check stays silent.
 """
 
 from collections.abc import Sequence

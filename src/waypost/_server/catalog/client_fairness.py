@@ -31,7 +31,7 @@ def identity_of_client(client: str) -> str:
     return identity if slash else ""
 
 
-def keys_to_evict(
+def _keys_to_evict(
     table: dict[_Key, Any], usage: Counter[str], identity_of: Callable[[_Key], str]
 ) -> list[_Key]:
     """Return the oldest keys of a full table. ``usage`` has each identity's part of the table.

@@ -31,7 +31,7 @@ from waypost._protocol.native.commands import ActFor, Command, LogBatch, Origin,
 from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost._server.catalog import write_windows
 from waypost._server.catalog.bulk_outcomes import BULK_MAX, BulkTable, PackedOutcomes, WriteId
-from waypost._server.catalog.client_fairness import identity_of_client, keys_to_evict
+from waypost._server.catalog.client_fairness import _keys_to_evict, identity_of_client
 from waypost._server.catalog.write_windows import NEWEST_SEQ, SavedWrite, Window
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
@@ -138,14 +138,14 @@ class Origins:
         cutoff = self.previous_expiry_revision
 
         def is_idle(client: str) -> bool:
-            return write_windows.latest_revision(windows[client]) < cutoff
+            return write_windows._latest_revision(windows[client]) < cutoff
 
         def is_old(write: WriteId) -> bool:
             client, seq = write
             window = windows.get(client)
-            if window is None or seq < write_windows.oldest_seq(window):
+            if window is None or seq < write_windows._oldest_seq(window):
                 return True
-            return write_windows.revisions_by_seq(window).get(seq, 0) < cutoff
+            return write_windows._revisions_by_seq(window).get(seq, 0) < cutoff
 
         # Both tables have their oldest entries first.
         for client in list(takewhile(is_idle, islice(windows, _EXPIRED_MAX))):
@@ -156,7 +156,7 @@ class Origins:
 
     def restore_window(self, client: str, fields: list[int | None]) -> None:
         """Restore a client's recent writes from a snapshot."""
-        self._windows[client] = write_windows.from_fields(fields)
+        self._windows[client] = write_windows._from_fields(fields)
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         """Restore the outcomes of a multi-command write from a snapshot."""
@@ -186,21 +186,21 @@ class Origins:
         seq = origin.seq
         window = self._windows.get(client)
         if window is not None:
-            saved = write_windows.find(window, seq)
+            saved = write_windows._find_write(window, seq)
             if saved is not None:
                 return self._answer_duplicate(index, write, origin, saved)
-            if write_windows.is_full(window) and seq < write_windows.oldest_seq(window):
+            if write_windows._is_full(window) and seq < write_windows._oldest_seq(window):
                 return _too_old(origin, write), None  # The write may already have been applied.
 
         # The write is new. Give its client a new window, at the end of ``_windows``.
         outcomes = run(write, protocol)
         outcome = self._save(client, seq, outcomes)
         self._windows.pop(client, None)
-        self._windows[client] = write_windows.with_write(window, seq, index, outcome)
+        self._windows[client] = write_windows._with_write(window, seq, index, outcome)
 
         if len(self._windows) > self._clients_max:
             usage = Counter(map(identity_of_client, self._windows))
-            for oldest in keys_to_evict(self._windows, usage, identity_of_client):
+            for oldest in _keys_to_evict(self._windows, usage, identity_of_client):
                 del self._windows[oldest]
         return outcomes, None
 

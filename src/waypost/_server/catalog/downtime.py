@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from waypost._protocol.access.identities import Credential, Downtime
 from waypost._server.catalog.state import Catalog
 
-RECORD_EVERY_MS: Final = 3_600_000
+TIME_ENTRY_EVERY_MS: Final = 3_600_000
 """The longest time without a log entry while a token or invite is due to expire.
 
 An idle cluster writes an entry at this interval, so a longer gap between entries is downtime.
@@ -62,7 +62,7 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
     wall_ms = catalog.wall_ms
     gap_ms = now_ms - before_ms
     wall_gap_ms = wall_ms - wall_before_ms
-    was_down = gap_ms > RECORD_EVERY_MS + JUMP_MS
+    was_down = gap_ms > TIME_ENTRY_EVERY_MS + JUMP_MS
     # Both clocks normally advance equally. Only the wall clock can be set back, and then it lags.
     is_set_back = gap_ms - wall_gap_ms > JUMP_MS
     if not (was_down or is_set_back):

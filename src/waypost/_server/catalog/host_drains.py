@@ -26,7 +26,7 @@ def drain_host(catalog: Catalog, command: DrainHost) -> Outcome:
     hosts = catalog.overrides.hosts
     key = command.host, command.namespace, command.service
     if not command.is_drained:
-        _drop(catalog, key)
+        _drop_host_drain(catalog, key)
         return 0
 
     is_full = len(hosts) >= HOSTS_MAX and not catalog.isolates_tenants
@@ -41,7 +41,7 @@ def drain_host(catalog: Catalog, command: DrainHost) -> Outcome:
     return 0
 
 
-def expire(catalog: Catalog, before_ms: int) -> None:
+def expire_host_drains(catalog: Catalog, before_ms: int) -> None:
     """End the drains that have had no drained instance for a day, because addresses are reused.
 
     ``before_ms`` is the cluster time of the previous log entry.
@@ -61,17 +61,17 @@ def expire(catalog: Catalog, before_ms: int) -> None:
         if key in in_use:
             table.hosts[key] = replace(drain, used_ms=catalog.now_ms)
         elif drain.used_ms + DRAIN_RETAINED_MS <= catalog.now_ms:
-            _drop(catalog, key)
+            _drop_host_drain(catalog, key)
 
 
-def drop_owned(catalog: Catalog, resources: list[Resource]) -> None:
+def drop_host_drains(catalog: Catalog, resources: list[Resource]) -> None:
     """End a revoked identity's drains, so that it has no effect on later instances."""
     for kind, name in resources:
         if kind == HOST_DRAIN:
             host, namespace, service = name.split("/", 2)
-            _drop(catalog, (host, namespace, service))
+            _drop_host_drain(catalog, (host, namespace, service))
 
 
-def _drop(catalog: Catalog, key: HostKey) -> None:
+def _drop_host_drain(catalog: Catalog, key: HostKey) -> None:
     catalog.overrides.hosts.pop(key, None)
     catalog.owners.release(host_resource(*key))

@@ -275,7 +275,7 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
             detach(catalog, Detach(resource_id))
 
     overrides.drop_unused(catalog, resources)
-    host_drains.drop_owned(catalog, resources)
+    host_drains.drop_host_drains(catalog, resources)
 
 
 def _remove_if_instance(catalog: Catalog, resource: Resource) -> None:

@@ -166,7 +166,7 @@ def review_canaries(catalog: Catalog) -> None:
     """Judge the automatic canaries that the current log entry has made healthy for the first time.
 
     Such a canary is accepted at once if no other version has a usable instance. Call this after
-    ``timeouts.review``, which decides whether the instances with timed-out checks are still usable.
+    ``timeouts.review_timeouts``, which decides whether the instances with timed-out checks are still usable.
     """
     rules = catalog.routing_rules
     canaries: dict[ServiceName, str] = {}  # The canary version of each service to examine.

@@ -22,7 +22,7 @@ from waypost._server.catalog.state import Catalog
 from waypost.model import ServiceName, is_pickable
 
 
-def review(catalog: Catalog) -> None:
+def review_timeouts(catalog: Catalog) -> None:
     """Decide again for the services that the current log entry has changed."""
     # The history attributes each change to the current author, who is still that of the entry's
     # last write. The changes below are the registry's own, which an empty author stands for.

@@ -40,11 +40,11 @@ class SavedWrite(NamedTuple):
     """None for a refusal or a multi-command write, whose outcomes are in ``bulk_outcomes``."""
 
 
-def from_fields(fields: list[int | None]) -> Window:
+def _from_fields(fields: list[int | None]) -> Window:
     return deque(fields, _FULL)
 
 
-def with_write(window: Window | None, seq: int, revision: Revision, outcome: int | None) -> Window:
+def _with_write(window: Window | None, seq: int, revision: Revision, outcome: int | None) -> Window:
     """Return a copy of a window with one more write, or a first window if ``window`` is None."""
     if window is None:
         return deque((seq, revision, outcome), _FULL)
@@ -54,7 +54,7 @@ def with_write(window: Window | None, seq: int, revision: Revision, outcome: int
     return deque([*fields[:start], seq, revision, outcome, *fields[start:]], _FULL)
 
 
-def find(window: Window, seq: int) -> SavedWrite | None:
+def _find_write(window: Window, seq: int) -> SavedWrite | None:
     """Return the write with a sequence number, or None if it is not in the window."""
     seqs = list(_column(window, _SEQ))
     if seq not in seqs:
@@ -63,19 +63,19 @@ def find(window: Window, seq: int) -> SavedWrite | None:
     return SavedWrite(cast("Revision", window[start + _REVISION]), window[start + _OUTCOME])
 
 
-def is_full(window: Window) -> bool:
+def _is_full(window: Window) -> bool:
     return len(window) == _FULL
 
 
-def oldest_seq(window: Window) -> int:
+def _oldest_seq(window: Window) -> int:
     return cast("int", window[_SEQ])
 
 
-def latest_revision(window: Window) -> Revision:
+def _latest_revision(window: Window) -> Revision:
     return max(_column(window, _REVISION))
 
 
-def revisions_by_seq(window: Window) -> dict[int, Revision]:
+def _revisions_by_seq(window: Window) -> dict[int, Revision]:
     return dict(zip(_column(window, _SEQ), _column(window, _REVISION), strict=True))
 
 

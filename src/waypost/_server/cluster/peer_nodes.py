@@ -199,7 +199,7 @@ class Cluster:
         """Renew a session of this node, for a peer's ``forward_renewal``."""
         node = self._node
         await node.freshness.require_majority()
-        session = node.owned(body.decode())
+        session = node.tracked_session(body.decode())
         if session is None:
             raise UnknownSession("This node does not own the session. Attach the session again.")
         node.sessions.renew(session, node.clock())

@@ -142,7 +142,7 @@ class LockSessionOperations:
         """Renew a lease on this node or on its owner. If neither is possible, take it over."""
         node = self._node
         session_id = session_of(lock_session.id)
-        owned = node.owned(session_id)
+        owned = node.tracked_session(session_id)
         if owned is not None:
             node.sessions.renew(owned, node.clock())
             return
@@ -173,7 +173,7 @@ class LockSessionOperations:
 
     def _track_lease(self, session_id: SessionId, attachment: Attachment, lease_ms: int) -> None:
         """Let this node watch the deadline of a lease, which has no connection."""
-        self._node.own_session(session_id, attachment, lease_ms, lease_ms, None)
+        self._node.track_session(session_id, attachment, lease_ms, lease_ms, None)
 
     def _require_open(self, lock_session_id: str) -> LockSession:
         """Return a lock session, or raise ``UnknownLockSession``."""

@@ -33,7 +33,7 @@ from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.registry.restores import PENDING, Restore
 from waypost._server.registry.sessions.liveness import Liveness
-from waypost._server.registry.sessions.owned_session import OwnedSession, SessionConnection
+from waypost._server.registry.sessions.owned_session import SessionConnection, TrackedSession
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.writes.admission import Admission, Kind, PendingResults
 from waypost._server.registry.writes.full_disk import Reserve
@@ -390,14 +390,14 @@ class Node:
         session: str,
         on_death: Callable[[], None] | None = None,
     ) -> None:
-        """Start the grace period of a session (see ``OwnedSessions.begin_grace_period``)."""
+        """Start the grace period of a session (see ``TrackedSessions.begin_grace_period``)."""
         now_ns = self.clock()
         # The end of an outage gives every session a full lease. If the quorum has just returned,
         # do that first, or the next tick would replace the grace period that starts here.
         self.liveness.end_outage(now_ns)
         self.sessions.begin_grace_period(connection, session, now_ns, on_death)
 
-    def own_session(
+    def track_session(
         self,
         session: str,
         attachment: Attachment,
@@ -405,9 +405,9 @@ class Node:
         grace_ms: int,
         connection: SessionConnection | None,
         origin: str = "",
-    ) -> OwnedSession:
+    ) -> TrackedSession:
         """Start tracking the lease of a session that was attached to this node."""
-        owned = self.sessions.track(
+        tracked = self.sessions.track(
             session,
             attachment,
             ttl_ms=ttl_ms,
@@ -415,16 +415,16 @@ class Node:
             connection=connection,
             now_ns=self.clock(),
         )
-        owned.origin = origin
-        return owned
+        tracked.origin = origin
+        return tracked
 
-    def owned(self, session: str) -> OwnedSession | None:
+    def tracked_session(self, session: str) -> TrackedSession | None:
         """Return a session that this node owns, or None if the session has moved or is silent."""
-        owned = self.sessions.find(session)
+        tracked = self.sessions.find(session)
         in_catalog = self.catalog.sessions.find(session)
-        if owned is None or in_catalog is None or in_catalog.attachment != owned.attachment:
+        if tracked is None or in_catalog is None or in_catalog.attachment != tracked.attachment:
             return None
-        return None if owned.silent else owned
+        return None if tracked.silent else tracked
 
     # Periodic work
 

@@ -51,7 +51,7 @@ class Machine:
             self.real_ms += HOUR if hour else 0
             table, now_ns = self.catalog.identities, self.real_ms * 1_000_000
             is_due = 0 < table.next_end_ms <= self.clock.stamp(self.catalog, now_ns)
-            if is_due or self.clock.mark_record_if_due(self.catalog, now_ns):
+            if is_due or self.clock.mark_time_entry_if_due(self.catalog, now_ns):
                 self.write(ExpireCredentials())
 
     def log_in(self, *tokens: bytes) -> None:

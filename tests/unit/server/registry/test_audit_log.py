@@ -109,7 +109,7 @@ def test_fast_and_generic_descriptions_are_equal(port: int, name: str) -> None:
     command = Register(Instance("orders", "i1", "10.0.0.1", port, node="web-1", name=name))
 
     generic = {"what": "register"} | records._logged_fields(command)
-    assert msgspec.json.encode(records.command_record(command, 1)) == msgspec.json.encode(generic)
+    assert msgspec.json.encode(records.describe_command(command, 1)) == msgspec.json.encode(generic)
 
 
 def test_registration_on_a_node_is_logged_with_the_node(tmp_path: Path) -> None:

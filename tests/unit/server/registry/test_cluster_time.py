@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from waypost._protocol.native.commands import LogBatch
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.downtime import RECORD_EVERY_MS
+from waypost._server.catalog.downtime import TIME_ENTRY_EVERY_MS
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.writes.cluster_time import ClusterClock, ClusterTime
@@ -39,14 +39,14 @@ def test_time_is_recorded_hourly_and_after_a_clock_jump() -> None:
 
     def is_due(idle_ms: int, jump_ms: int = 0) -> bool:
         wall_ms[0] = catalog.wall_ms + idle_ms + jump_ms
-        return clock.mark_record_if_due(catalog, idle_ms * MS)
+        return clock.mark_time_entry_if_due(catalog, idle_ms * MS)
 
     assert not is_due(0)
     assert not is_due(100_000, jump_ms=10**9)
     catalog.identities.next_end_ms = 10**10
     assert not is_due(200_000)
     assert is_due(300_000, jump_ms=-(10**9))
-    assert is_due(RECORD_EVERY_MS)
+    assert is_due(TIME_ENTRY_EVERY_MS)
 
 
 def test_clock_correction_is_recorded_immediately_and_once() -> None:
@@ -54,13 +54,13 @@ def test_clock_correction_is_recorded_immediately_and_once() -> None:
     catalog.now_ms = catalog.wall_ms = 10**12
     catalog.identities.next_end_ms = 2 * 10**12
     clock = ClusterClock(lambda: wall_ms[0])
-    assert clock.mark_record_if_due(catalog, 0)
-    assert not clock.mark_record_if_due(catalog, MS)
+    assert clock.mark_time_entry_if_due(catalog, 0)
+    assert not clock.mark_time_entry_if_due(catalog, MS)
     catalog.wall_ms = wall_ms[0]
 
     wall_ms[0] = 10**12
 
-    assert clock.mark_record_if_due(catalog, 2 * MS)
+    assert clock.mark_time_entry_if_due(catalog, 2 * MS)
 
 
 @pytest.mark.parametrize(

@@ -27,9 +27,9 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
-from waypost._server.registry.sessions.leases import OwnedSessions
+from waypost._server.registry.sessions.leases import TrackedSessions
 from waypost._server.registry.sessions.liveness import Liveness
-from waypost._server.registry.sessions.owned_session import OwnedSession
+from waypost._server.registry.sessions.owned_session import TrackedSession
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost.errors import Unavailable
@@ -145,7 +145,7 @@ class Cluster:
         """Let the nodes test ports, and return the states that replace ``state`` for a session."""
         states: dict[str, PortState] = {}
 
-        def test(sessions: OwnedSessions, held: OwnedSession) -> None:
+        def test(sessions: TrackedSessions, held: TrackedSession) -> None:
             self._tests.append(
                 lambda: sessions.record_port_test(
                     held, "remote", states.get(held.id, state), self.now_ns

@@ -8,7 +8,7 @@ from waypost._protocol.native.commands import Attach, Command, Expire, Suspect
 from waypost._server.catalog.leases import attach
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node
-from waypost._server.registry.sessions.leases import OwnedSessions
+from waypost._server.registry.sessions.leases import TrackedSessions
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost.model import Attachment
 
@@ -37,7 +37,7 @@ class LeaseHarness:
 
     def __init__(self) -> None:
         self.proposed: list[Command] = []
-        self.sessions = OwnedSessions(self.proposed.append, self._report)
+        self.sessions = TrackedSessions(self.proposed.append, self._report)
         self.connection = Connection()
 
     def _report(self, session: str, attachment: Attachment, silent_ms: int) -> Suspect | None:

@@ -18,7 +18,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.principals import Principal, origin_of
 from waypost._server.registry.node import Node
-from waypost._server.registry.writes.replica import Owner
+from waypost._server.registry.writes.replica import OutcomeReceiver
 from waypost.errors import Invalid, UnknownSession, WaypostError
 from waypost.model import Attachment, Record, validate_ttl
 from waypost.model._limits import SESSION_CHARS_MAX
@@ -46,7 +46,7 @@ class ConnectionSession:
     )
 
     def __init__(
-        self, connection: FramedConnection, node: Node, features: Features, handler: Owner
+        self, connection: FramedConnection, node: Node, features: Features, handler: OutcomeReceiver
     ) -> None:
         """Create a detached session. ``handler`` reports errors and the outcome of DETACH."""
         self._connection = connection
@@ -118,7 +118,7 @@ class ConnectionSession:
             return session
         return session_of(self.principal.identity.name, session)
 
-    def _offer(self, command: Command, owner: Owner, frame_id: int) -> None:
+    def _offer(self, command: Command, owner: OutcomeReceiver, frame_id: int) -> None:
         """Propose a command to the log. ``owner`` receives the result."""
         if self.principal is None:
             self._node.offer(encode_part([command]), owner, frame_id, None, NATIVE)
@@ -140,7 +140,7 @@ class ConnectionSession:
             if self.principal is not None:
                 self.principal.session = self.id
             origin = origin_of(connection.client_info.address, self.principal)
-            node.own_session(
+            node.track_session(
                 attach.session, Attachment(outcome), attach.ttl_ms, attach.grace_ms, self, origin
             )
             # The client disconnected during the request, so start the session's grace period.
@@ -187,7 +187,7 @@ class ConnectionSession:
         """Start the grace period, unless the session has ended or moved to another node."""
         if self._keeps_lease:
             self._node.sessions.forget_connection(self, self.id)
-        elif self.id and self._node.owned(self.id) is not None:
+        elif self.id and self._node.tracked_session(self.id) is not None:
             self._node.disconnected(self, self.id)
 
     # The methods of ``SessionConnection``, through which the node manages the lease
@@ -263,7 +263,9 @@ class _Detaching:
 
     __slots__ = ("_handler", "_id", "_session")
 
-    def __init__(self, session: ConnectionSession, session_id: str, handler: Owner) -> None:
+    def __init__(
+        self, session: ConnectionSession, session_id: str, handler: OutcomeReceiver
+    ) -> None:
         self._session = session
         self._id = session_id
         self._handler = handler

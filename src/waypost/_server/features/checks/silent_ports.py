@@ -30,7 +30,7 @@ from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.sessions.owned_session import OwnedSession
+from waypost._server.registry.sessions.owned_session import TrackedSession
 from waypost._server.registry.sessions.port_evidence import PortEvidence
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.wakeups import wakeups
@@ -51,15 +51,15 @@ class SilentPorts:
     def __init__(self, node: Node, reachability: Reachability) -> None:
         self._node = node
         self._reachability = reachability
-        self._in_grace = FairQueue[OwnedSession]()
+        self._in_grace = FairQueue[TrackedSession]()
         """The sessions in their grace period, which ends soon. They are tested first."""
-        self._others = FairQueue[OwnedSession]()
+        self._others = FairQueue[TrackedSession]()
         """The other silent sessions."""
         self._task: asyncio.Task[None] | None = None
         node.sessions.test_port = self._add
         node.on_stop.append(self._close)
 
-    def _add(self, owned: OwnedSession) -> None:
+    def _add(self, owned: TrackedSession) -> None:
         is_in_grace = owned.silent is not None and self._node.clock() < owned.silent.grace_until_ns
         queue = self._in_grace if is_in_grace else self._others
         queue.push(self._owner_of(owned), owned)
@@ -90,10 +90,10 @@ class SilentPorts:
                     test.add_done_callback(tests.discard)
                 await asyncio.sleep(1 / PORTS_PER_S)
 
-    def _owner_of(self, owned: OwnedSession) -> str:
+    def _owner_of(self, owned: TrackedSession) -> str:
         return self._node.catalog.owners.owner_of((SESSION, owned.id))
 
-    def _instance_of(self, owned: OwnedSession) -> Instance | None:
+    def _instance_of(self, owned: TrackedSession) -> Instance | None:
         """Return the instance to test, or None if the session has none or has reconnected."""
         catalog = self._node.catalog
         session = catalog.sessions.find(owned.id)
@@ -104,7 +104,7 @@ class SilentPorts:
         records = sorted(catalog.held(session), key=lambda record: not is_resolvable(record))
         return records[0].instance if records else None
 
-    async def _test(self, owned: OwnedSession, instance: Instance) -> None:
+    async def _test(self, owned: TrackedSession, instance: Instance) -> None:
         state = await self._reachability.port_state(
             instance.host, instance.port, owned.origin, self._owner_of(owned)
         )

@@ -143,7 +143,7 @@ class Machines:
             entry = catalog.nodes.entries.get(node)
             names = {node, entry.address if entry else ""}
         else:
-            owned = self._node.owned(record.session) if record.session else None
+            owned = self._node.tracked_session(record.session) if record.session else None
             names = {state.check.registered_from for state in catalog.checks.own(key_of(record))}
             names |= {sender, owned.origin if owned else ""}
         known = (name for name in names - {"", ANYWHERE} if not name.startswith(BY_AGENT))

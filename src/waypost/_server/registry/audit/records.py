@@ -65,10 +65,10 @@ class _Registration(msgspec.Struct, gc=False, omit_defaults=True):
     health: str = ""
 
 
-Record = _Registration | dict[str, Any]
+Description = _Registration | dict[str, Any]
 
 
-def command_record(command: Command, outcome: Outcome) -> Record:
+def describe_command(command: Command, outcome: Outcome) -> Description:
     """Build the audit record for a command, including the error code if it was rejected."""
     if type(command) is Register and type(outcome) is int:
         # A successful registration is the most common write, and this path is about ten times
@@ -150,7 +150,7 @@ def _application_fields(command: PutApplication) -> dict[str, Any]:
     return fields
 
 
-def declaration_record(source: str, change: EntryChange, entry: Entry | None) -> dict[str, Any]:
+def describe_declaration(source: str, change: EntryChange, entry: Entry | None) -> dict[str, Any]:
     """Build the audit record for a change to a declared entry, such as a service.
 
     ``source`` names the origin of the declaration, and ``entry`` is its new value, if it has one.

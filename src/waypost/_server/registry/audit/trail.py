@@ -32,7 +32,11 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.audit.line_files import LineFiles, time_of
-from waypost._server.registry.audit.records import Record, command_record, declaration_record
+from waypost._server.registry.audit.records import (
+    Description,
+    describe_command,
+    describe_declaration,
+)
 from waypost.model import Revision
 
 FOLDER: Final = "audit"
@@ -46,7 +50,7 @@ _ABOUT_CHARS_MAX: Final = 200
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
-class _AccessRecord(msgspec.Struct, gc=False):
+class _AccessLine(msgspec.Struct, gc=False):
     """An access log entry that counts the events of one kind for one identity in one minute.
 
     The time, protocol and address are taken from the first of these events.
@@ -72,7 +76,7 @@ class _Line(msgspec.Struct, gc=False):
     by: str
     protocol: str
     address: str
-    did: list[Record]
+    did: list[Description]
 
 
 class AuditTrail:
@@ -95,7 +99,7 @@ class AuditTrail:
         """
         self._unwritten_lines: list[bytes] = []
         """The encoded lines that wait for the next ``tick``, with one chunk per log entry."""
-        self._access_records: dict[tuple[str, str], _AccessRecord] = {}
+        self._access_lines: dict[tuple[str, str], _AccessLine] = {}
         """The access records that have not been written yet, by identity and kind of event."""
         self._minute = wall_ms() // 60_000
         """The current minute since the Unix epoch. Each new minute writes the access records."""
@@ -119,13 +123,13 @@ class AuditTrail:
             # The outcome of a PutApplication is 0 if it has changed nothing of substance.
             is_deploy_heartbeat = outcomes == [0] and type(commands[0]) is PutApplication
             if not is_deploy_heartbeat:
-                did = list(map(command_record, commands, outcomes))
+                did = list(map(describe_command, commands, outcomes))
                 lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
 
         # Each declaration that the log entry has changed gets a line of its own.
         for author, source, change, entry in applied.configured:
             if author.name:
-                record = declaration_record(source, change, entry)
+                record = describe_declaration(source, change, entry)
                 line = _Line(time, revision, author.name, author.protocol, author.address, [record])
                 lines.append(line)
 
@@ -137,12 +141,10 @@ class AuditTrail:
         ``by`` is the identity, and ``what`` is the kind of event, such as "log-in". ``about`` is
         the subject of the event, such as the name of a key, or "" if it has none.
         """
-        record = self._access_records.get((by, what))
+        record = self._access_lines.get((by, what))
         if record is None:
             time = time_text(self._wall_ms())
-            record = self._access_records[by, what] = _AccessRecord(
-                time, by, protocol, address, what
-            )
+            record = self._access_lines[by, what] = _AccessLine(time, by, protocol, address, what)
         record.count += 1
 
         about = about[:_ABOUT_CHARS_MAX]
@@ -179,8 +181,8 @@ class AuditTrail:
             yield NodeProblem("AuditLogFailing", "error", message)
 
     def _write_access_log(self) -> None:
-        records = list(self._access_records.values())
-        self._access_records = {}
+        records = list(self._access_lines.values())
+        self._access_lines = {}
         if records:
             self._disk.submit(self._access_log.append, [_encode_lines(records)])
 
@@ -212,7 +214,7 @@ def _gaps_line(last: bytes) -> bytes:
     """Build the line that records that the audit log is incomplete up to the line ``last``."""
     match = re.search(rb'"revision":(\d+)', last)
     revision = int(match[1]) if match else 0
-    did: list[Record] = [{"what": AUDIT_GAPS}]
+    did: list[Description] = [{"what": AUDIT_GAPS}]
     return _encode_lines([_Line(time_of(last), revision, by="", protocol="", address="", did=did)])
 
 

@@ -52,7 +52,7 @@ from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.queue import WriteQueue
-from waypost._server.registry.writes.replica import Owner
+from waypost._server.registry.writes.replica import OutcomeReceiver
 from waypost._server.transport.allowed_addresses import ANYWHERE
 from waypost.errors import Denied, Overloaded, TokenExpired, Unauthenticated, WaypostError
 from waypost.model import ServiceName
@@ -272,19 +272,19 @@ class Principal:
     def offer(
         self,
         commands: list[Command],
-        owner: Owner,
+        receiver: OutcomeReceiver,
         request_id: int,
         client: str | None = None,
         protocol: str = "",
         is_decoded: bool = False,
         retries: int = 0,
     ) -> None:
-        """Queue an authorized write. If it exceeds a limit, ``owner`` receives ``Overloaded``.
+        """Queue an authorized write. If it exceeds a limit, ``receiver`` receives ``Overloaded``.
 
         Args:
             commands: The commands of the write.
-            owner: The object that receives the result.
-            request_id: The number that is passed to ``owner``.
+            receiver: The object that receives the result.
+            request_id: The number that is passed to ``receiver``.
             client: The client id that, together with ``request_id``, deduplicates the write.
             protocol: The protocol for the history, if it differs from the principal's protocol.
             is_decoded: Whether ``commands`` already have the types that ``decode_part`` returns.
@@ -299,10 +299,10 @@ class Principal:
             try:
                 usage.writes.begin(len(commands), len(encoded))
             except Overloaded as error:
-                owner.failed(request_id, error)
+                receiver.failed(request_id, error)
                 return
 
-        write = _PrincipalWrite(self, commands, len(encoded), owner, client, protocol, retries)
+        write = _PrincipalWrite(self, commands, len(encoded), receiver, client, protocol, retries)
         deduplication_key = None
         if client:
             # A retry needs a different key, or it would be treated as a duplicate and receive the
@@ -316,7 +316,7 @@ class Principal:
     def offer_again(
         self,
         commands: list[Command],
-        owner: Owner,
+        receiver: OutcomeReceiver,
         request_id: int,
         client: str | None,
         protocol: str,
@@ -327,9 +327,9 @@ class Principal:
             self.refresh()
             self.require(commands)
         except WaypostError as error:
-            owner.failed(request_id, error)
+            receiver.failed(request_id, error)
         else:
-            self.offer(commands, owner, request_id, client, protocol, retries=retries)
+            self.offer(commands, receiver, request_id, client, protocol, retries=retries)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), generation=0)
@@ -388,7 +388,7 @@ class _PrincipalWrite(msgspec.Struct):
     principal: Principal
     commands: list[Command]
     size: int
-    owner: Owner
+    receiver: OutcomeReceiver
     client: str | None
     protocol: str
     retries: int
@@ -400,19 +400,24 @@ class _PrincipalWrite(msgspec.Struct):
 
         first = outcomes[0]
         if type(first) is not Refused or first.code != IDENTITY_CHANGED:
-            self.owner.completed(request_id, revision, outcomes)
+            self.receiver.completed(request_id, revision, outcomes)
         elif self.retries == _RETRIES_MAX:
-            self.owner.failed(request_id, Denied(first.message))
+            self.receiver.failed(request_id, Denied(first.message))
         else:
             self.principal.offer_again(
-                self.commands, self.owner, request_id, self.client, self.protocol, self.retries + 1
+                self.commands,
+                self.receiver,
+                request_id,
+                self.client,
+                self.protocol,
+                self.retries + 1,
             )
 
     def failed(self, request_id: int, error: WaypostError) -> None:
         """Stop counting the write as pending, and pass the error on to its submitter."""
         if self.principal.usage is not None:
             self.principal.usage.writes.end(len(self.commands), self.size)
-        self.owner.failed(request_id, error)
+        self.receiver.failed(request_id, error)
 
 
 @contextmanager

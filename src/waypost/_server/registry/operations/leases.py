@@ -129,18 +129,18 @@ class Leases:
                 commands = [without_old_checks(node.catalog, requested)]
 
             # 2. Renew the lease if this node owns it with the same durations, or else attach it.
-            owned = node.owned(session) if session else None
+            tracked = node.tracked_session(session) if session else None
             origin = origin_of(sender, principal)
             is_attaching = False
             if (
-                owned is not None
-                and owned.ttl_ns == ttl_ms * 1_000_000
-                and owned.grace_ns == grace_ms * 1_000_000
+                tracked is not None
+                and tracked.ttl_ns == ttl_ms * 1_000_000
+                and tracked.grace_ns == grace_ms * 1_000_000
             ):
                 # A renewal sets only a missing origin, but a new address needs its sender's origin.
                 if has_new_address:
-                    owned.origin = origin
-                node.sessions.renew(owned, node.clock(), origin)
+                    tracked.origin = origin
+                node.sessions.renew(tracked, node.clock(), origin)
             elif session:
                 assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
                 # The permission to register with a session includes the permission to attach it.
@@ -151,7 +151,7 @@ class Leases:
             done = await self._writer.submit(principal, commands)
             if is_attaching:  # The session exists now, even if the registration was rejected.
                 attachment = Attachment(unwrap(done.outcomes[0]))
-                node.own_session(
+                node.track_session(
                     session, attachment, ttl_ms, grace_ms, connection=None, origin=origin
                 )
 
@@ -194,11 +194,11 @@ class Leases:
                 "be renewed. To renew an instance over HTTP, register it over HTTP."
             )
 
-        owned = self._node.owned(record.session)
+        tracked = self._node.tracked_session(record.session)
         is_suspect = has_silent_session(record)
         origin = origin_of(sender, PRINCIPAL.get())
-        if owned is not None and not is_suspect:
-            self._node.sessions.renew(owned, self._node.clock(), origin)
+        if tracked is not None and not is_suspect:
+            self._node.sessions.renew(tracked, self._node.clock(), origin)
         else:
             await self._forward_or_reattach(record.session, origin, is_suspect=is_suspect)
             # This lookup raises if the instance was evicted before the renewal took effect.
@@ -229,7 +229,7 @@ class Leases:
         check_write(principal, commands)
         done = await self._writer.submit(principal, commands)
         attachment = Attachment(unwrap(done.outcomes[0]))
-        node.own_session(
+        node.track_session(
             lease, attachment, session.ttl_ms, session.grace_ms, connection=None, origin=origin
         )
 

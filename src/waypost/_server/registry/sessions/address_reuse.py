@@ -43,22 +43,22 @@ class AddressReuse:
         """Forget all results."""
         self._latest = {}
 
-    def has_lost_address(self, record: Record, owned_at_ms: int) -> bool:
-        """Return True if another provider registered the record's address after ``owned_at_ms``."""
+    def has_lost_address(self, record: Record, held_at_ms: int) -> bool:
+        """Return True if another provider registered the record's address after ``held_at_ms``."""
         registration = self._latest.get((record.instance.host, record.instance.port))
         if registration is None or record.instance.port == NO_PORT:
             return False
 
         is_same_session = registration.session != "" and registration.session == record.session
         is_own = registration.key == key_of(record) or is_same_session
-        return registration.at_ms > max(owned_at_ms, 0) and not is_own
+        return registration.at_ms > max(held_at_ms, 0) and not is_own
 
     def update(
         self, catalog: Catalog, silent: list[InstanceKey], serving_since_ms: int
     ) -> Iterator[int]:
         """Search for the addresses of the given silent instances, and forget all others."""
         latest: dict[_Address, _Registration | None] = {}
-        new_owned_at_ms: list[int] = []  # One item for each instance with an unsearched address.
+        new_held_at_ms: list[int] = []  # One item for each instance with an unsearched address.
         for key in silent:
             record = yield from read_record(catalog, key)
             if record is None or record.silence is None:
@@ -66,25 +66,25 @@ class AddressReuse:
             address = record.instance.host, record.instance.port
             latest[address] = self._latest.get(address)
             if address not in self._latest:
-                new_owned_at_ms.append(last_owned_at_ms(record, record.silence, serving_since_ms))
+                new_held_at_ms.append(last_held_at_ms(record, record.silence, serving_since_ms))
 
         history = catalog.history
-        start = self._start_revision(history, new_owned_at_ms)
+        start = self._start_revision(history, new_held_at_ms)
         self._latest = latest
         self._searched_until = history.revision
         if latest:
             yield from self._scan(history, start)
 
-    def _start_revision(self, history: History, new_owned_at_ms: list[int]) -> Revision:
+    def _start_revision(self, history: History, new_held_at_ms: list[int]) -> Revision:
         """Return the revision after which the history must be searched.
 
         The search for the known addresses continues where it ended. For a new address, it goes back
         to the time at which the silent instance last had that address.
         """
-        if not new_owned_at_ms:
+        if not new_held_at_ms:
             return self._searched_until
 
-        start_for_new = history.revision_before(min(new_owned_at_ms))
+        start_for_new = history.revision_before(min(new_held_at_ms))
         if not self._latest:
             return start_for_new
         return min(self._searched_until, start_for_new)
@@ -106,7 +106,7 @@ class AddressReuse:
                 yield len(row)
 
 
-def last_owned_at_ms(record: Record, silence: Silence, serving_since_ms: int) -> int:
+def last_held_at_ms(record: Record, silence: Silence, serving_since_ms: int) -> int:
     """Return the last time at which a silent instance is known to have had its address.
 
     That is normally the last contact. After an outage, however, all leases begin again although no

@@ -11,7 +11,7 @@ from typing import Final
 
 from waypost._consensus.core.contract import FOREVER
 from waypost._server.registry.sessions.owned_session import (
-    OwnedSession,
+    TrackedSession,
 )
 from waypost.model import Attachment, SessionId
 
@@ -28,9 +28,9 @@ _Entry = tuple[int, int, SessionId, Attachment]
 class LeaseSchedule:
     """The times at which the sessions are checked next."""
 
-    def __init__(self, sessions: Mapping[SessionId, OwnedSession]) -> None:
+    def __init__(self, sessions: Mapping[SessionId, TrackedSession]) -> None:
         self._sessions = sessions
-        """The sessions that the node owns, which ``OwnedSessions`` keeps current."""
+        """The sessions that the node owns, which ``TrackedSessions`` keeps current."""
         self._heap: list[_Entry] = []
         self._sequence = 0
         """The number of entries so far, which orders the entries that have the same due time."""
@@ -42,11 +42,11 @@ class LeaseSchedule:
         """The time of the earliest entry."""
         return self._heap[0][0] if self._heap else FOREVER
 
-    def check_at(self, owned: OwnedSession, due_ns: int) -> None:
+    def check_at(self, tracked: TrackedSession, due_ns: int) -> None:
         """Schedule a session's next check, in place of its earlier one."""
         self._sequence += 1
-        owned.due_ns = due_ns
-        heapq.heappush(self._heap, (due_ns, self._sequence, owned.id, owned.attachment))
+        tracked.due_ns = due_ns
+        heapq.heappush(self._heap, (due_ns, self._sequence, tracked.id, tracked.attachment))
 
         earliest_ns = self._heap[0][0]
         if earliest_ns == due_ns:
@@ -54,13 +54,13 @@ class LeaseSchedule:
         if len(self._heap) > 4 * len(self._sessions) + _STALE_MAX:
             self._forget_stale()
 
-    def pop_due(self, now_ns: int) -> Iterator[OwnedSession]:
+    def pop_due(self, now_ns: int) -> Iterator[TrackedSession]:
         """Remove the entries that are due, and yield the session of each one that is not stale."""
         while self._heap and self._heap[0][0] <= now_ns:
             due_ns, _, session, attachment = heapq.heappop(self._heap)
-            owned = self._sessions.get(session)
-            if owned is not None and (owned.attachment, owned.due_ns) == (attachment, due_ns):
-                yield owned
+            tracked = self._sessions.get(session)
+            if tracked is not None and (tracked.attachment, tracked.due_ns) == (attachment, due_ns):
+                yield tracked
 
     def _forget_stale(self) -> None:
         """Remove the heap entries of sessions that have ended or were reattached.
@@ -71,8 +71,8 @@ class LeaseSchedule:
         current: list[_Entry] = []
         for entry in self._heap:
             _, _, session, attachment = entry
-            owned = self._sessions.get(session)
-            if owned is not None and owned.attachment == attachment:
+            tracked = self._sessions.get(session)
+            if tracked is not None and tracked.attachment == attachment:
                 current.append(entry)
 
         self._heap = current

@@ -27,9 +27,9 @@ from waypost._protocol.native.commands import Command, Expire, Suspect
 from waypost._protocol.native.wire import PINGS_PER_LEASE
 from waypost._server.registry.sessions.lease_schedule import LeaseSchedule
 from waypost._server.registry.sessions.owned_session import (
-    OwnedSession,
     SessionConnection,
     SilentState,
+    TrackedSession,
     fall_silent,
     idle_limit_ns,
     latest_contact_ns,
@@ -55,7 +55,7 @@ propose, or None if there is nothing new to report.
 """
 
 
-class OwnedSessions:
+class TrackedSessions:
     """The sessions that this node owns.
 
     Invariants: Every session has a check scheduled at or before its deadline. Every session that
@@ -65,21 +65,21 @@ class OwnedSessions:
     def __init__(self, propose: Callable[[Command], None], build_report: BuildReport) -> None:
         self._build_report = build_report
         self._propose = propose
-        self._held: dict[str, OwnedSession] = {}
+        self._held: dict[str, TrackedSession] = {}
         """The tracked sessions by id."""
         self._unchecked: list[SessionId] = []
         """The sessions that may differ from the catalog, until ``take_unchecked``."""
         self.schedule = LeaseSchedule(self._held)
-        self.test_port: Callable[[OwnedSession], None] | None = None
+        self.test_port: Callable[[TrackedSession], None] | None = None
         """Starts a test that calls ``record_port_test``. If None, a lost connection means death."""
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def __iter__(self) -> Iterator[OwnedSession]:
+    def __iter__(self) -> Iterator[TrackedSession]:
         return iter(self._held.values())
 
-    def find(self, session: str) -> OwnedSession | None:
+    def find(self, session: str) -> TrackedSession | None:
         """Return the session if this node owns it."""
         return self._held.get(session)
 
@@ -94,10 +94,12 @@ class OwnedSessions:
         grace_ms: int,
         connection: SessionConnection | None,
         now_ns: int,
-    ) -> OwnedSession:
+    ) -> TrackedSession:
         """Start tracking a session on this node, and start the session's lease."""
-        owned = OwnedSession(session, attachment, ttl_ms * 1_000_000, grace_ms * 1_000_000, now_ns)
-        owned.connection = connection
+        tracked = TrackedSession(
+            session, attachment, ttl_ms * 1_000_000, grace_ms * 1_000_000, now_ns
+        )
+        tracked.connection = connection
 
         previous = self._held.get(session)
         if previous is not None and previous.connection not in (None, connection):
@@ -105,22 +107,22 @@ class OwnedSessions:
         if previous is not None and previous.attachment == attachment:
             # This attachment may have been reported as silent before the API handler got here.
             # Keep that state, because only a new attachment ends a silence.
-            owned.silent = previous.silent
+            tracked.silent = previous.silent
 
-        self._held[session] = owned
+        self._held[session] = tracked
         self._unchecked.append(session)  # A later log entry may already have changed the session.
 
-        first_check_after_ns = min(owned.ttl_ns // PINGS_PER_LEASE, idle_limit_ns(owned))
-        self.schedule.check_at(owned, owned.last_contact_ns + first_check_after_ns)
-        return owned
+        first_check_after_ns = min(tracked.ttl_ns // PINGS_PER_LEASE, idle_limit_ns(tracked))
+        self.schedule.check_at(tracked, tracked.last_contact_ns + first_check_after_ns)
+        return tracked
 
-    def renew(self, owned: OwnedSession, now_ns: int, origin: str = "") -> None:
+    def renew(self, tracked: TrackedSession, now_ns: int, origin: str = "") -> None:
         """Restart a lease at the client's request.
 
         ``origin`` is the client's address. It is stored if it is unknown, as after a restart.
         """
-        owned.origin = owned.origin or origin
-        owned.last_contact_ns = now_ns
+        tracked.origin = tracked.origin or origin
+        tracked.last_contact_ns = now_ns
 
     def untrack(self, session: str) -> None:
         """Stop tracking a session that an API handler has ended at the client's request."""
@@ -129,23 +131,23 @@ class OwnedSessions:
 
     def untrack_and_notify(self, session: str) -> None:
         """Stop tracking a session that the catalog no longer assigns to this node."""
-        owned = self._held.pop(session, None)
-        if owned is not None and owned.connection is not None:
-            owned.connection.session_moved()
+        tracked = self._held.pop(session, None)
+        if tracked is not None and tracked.connection is not None:
+            tracked.connection.session_moved()
 
     def untrack_expired(self, session: str, attachment: Attachment) -> None:
         """Stop tracking a session after its ``Expire`` is committed, and notify its connection."""
-        owned = self._held.get(session)
-        if owned is not None and owned.attachment == attachment:
+        tracked = self._held.get(session)
+        if tracked is not None and tracked.attachment == attachment:
             del self._held[session]
-            if owned.connection is not None:
-                owned.connection.session_expired()
+            if tracked.connection is not None:
+                tracked.connection.session_expired()
 
     def notify_superseded(self, record: Record, by: int) -> None:
         """Notify the client that registered an instance that a new registration has replaced it."""
-        owned = self._held.get(record.session)
-        if owned is not None and owned.connection is not None:
-            owned.connection.superseded(record, by)
+        tracked = self._held.get(record.session)
+        if tracked is not None and tracked.connection is not None:
+            tracked.connection.superseded(record, by)
 
     # The queue for the reconciler
 
@@ -172,45 +174,45 @@ class OwnedSessions:
 
         ``on_death`` is called as soon as the provider's port is known to be closed.
         """
-        owned = self._held.get(session)
-        if owned is None or owned.connection is not connection:
+        tracked = self._held.get(session)
+        if tracked is None or tracked.connection is not connection:
             return  # Ignore the disconnect, because this connection no longer owns the session.
 
         # A clean close comes from the client, so it counts as contact. A reset does not, because it
         # can come from a firewall or from the new owner of the client's address.
-        owned.last_contact_ns = latest_contact_ns(owned) if connection.was_reset else now_ns
-        owned.connection = None
+        tracked.last_contact_ns = latest_contact_ns(tracked) if connection.was_reset else now_ns
+        tracked.connection = None
 
-        until_ns = now_ns + min(owned.grace_ns, owned.ttl_ns)
+        until_ns = now_ns + min(tracked.grace_ns, tracked.ttl_ns)
         # Without a port test or a grace period, the lost connection alone counts as death.
-        is_dead = self.test_port is None or owned.grace_ns == 0
-        owned.silent = SilentState(
+        is_dead = self.test_port is None or tracked.grace_ns == 0
+        tracked.silent = SilentState(
             may_be_filtered=connection.was_reset,  # A firewall may also reject the port tests.
             is_dead=is_dead,
             grace_until_ns=until_ns,
             on_death=on_death,
         )
-        self._check(owned, now_ns)
+        self._check(tracked, now_ns)
 
     def record_port_test(
-        self, owned: OwnedSession, host: str, state: PortState, now_ns: int
+        self, tracked: TrackedSession, host: str, state: PortState, now_ns: int
     ) -> None:
         """Record the state of a provider's port, and end the session if the provider has died."""
-        silent = owned.silent
-        if self._held.get(owned.id) is not owned or silent is None or silent.is_dead:
+        silent = tracked.silent
+        if self._held.get(tracked.id) is not tracked or silent is None or silent.is_dead:
             return
 
         if silent.shows_death(host, state, now_ns):
-            self.schedule.check_at(owned, max(now_ns, silent.grace_until_ns))
+            self.schedule.check_at(tracked, max(now_ns, silent.grace_until_ns))
             if silent.on_death is not None:
                 silent.on_death()
 
     def forget_connection(self, connection: SessionConnection, session: str) -> None:
         """Forget a connection that this node has closed. The session's lease keeps running."""
-        owned = self._held.get(session)
-        if owned is not None and owned.connection is connection:
-            owned.last_contact_ns = latest_contact_ns(owned)
-            owned.connection = None
+        tracked = self._held.get(session)
+        if tracked is not None and tracked.connection is connection:
+            tracked.last_contact_ns = latest_contact_ns(tracked)
+            tracked.connection = None
 
     # Outages of this node
 
@@ -219,66 +221,66 @@ class OwnedSessions:
 
         The node could not receive renewals during that time.
         """
-        for owned in self._held.values():
-            owned.last_contact_ns = min(now_ns, latest_contact_ns(owned) + for_ns)
-            if owned.silent is not None:
-                owned.silent.grace_until_ns += for_ns
+        for tracked in self._held.values():
+            tracked.last_contact_ns = min(now_ns, latest_contact_ns(tracked) + for_ns)
+            if tracked.silent is not None:
+                tracked.silent.grace_until_ns += for_ns
 
     def renew_all(self, now_ns: int) -> None:
         """Restart all leases after a period in which clients could not renew them.
 
         A silent session gets a full lease as its grace period, so that its client can reconnect.
         """
-        for owned in self._held.values():
-            owned.last_contact_ns = now_ns
-            if owned.silent is not None:
-                owned.silent.grace_until_ns = now_ns + owned.ttl_ns
-                self.schedule.check_at(owned, owned.silent.grace_until_ns)
+        for tracked in self._held.values():
+            tracked.last_contact_ns = now_ns
+            if tracked.silent is not None:
+                tracked.silent.grace_until_ns = now_ns + tracked.ttl_ns
+                self.schedule.check_at(tracked, tracked.silent.grace_until_ns)
 
     # Checking the leases
 
     def tick(self, now_ns: int) -> None:
         """Ping idle clients, and report the sessions that are silent or dead."""
-        for owned in self.schedule.pop_due(now_ns):
-            self._check(owned, now_ns)
+        for tracked in self.schedule.pop_due(now_ns):
+            self._check(tracked, now_ns)
 
-    def _check(self, owned: OwnedSession, now_ns: int) -> None:
+    def _check(self, tracked: TrackedSession, now_ns: int) -> None:
         """Check one session. A report that was not committed is repeated at the next check."""
-        owned.last_contact_ns = latest_contact_ns(owned)
-        idle_ns = now_ns - owned.last_contact_ns
-        limit_ns = idle_limit_ns(owned)
-        if owned.silent is not None or idle_ns >= limit_ns:
-            self._check_silent(owned, idle_ns, now_ns)
+        tracked.last_contact_ns = latest_contact_ns(tracked)
+        idle_ns = now_ns - tracked.last_contact_ns
+        limit_ns = idle_limit_ns(tracked)
+        if tracked.silent is not None or idle_ns >= limit_ns:
+            self._check_silent(tracked, idle_ns, now_ns)
             return
 
-        ping_interval_ns = owned.ttl_ns // PINGS_PER_LEASE
-        if owned.connection is not None and idle_ns >= ping_interval_ns:
-            owned.connection.ping()
+        ping_interval_ns = tracked.ttl_ns // PINGS_PER_LEASE
+        if tracked.connection is not None and idle_ns >= ping_interval_ns:
+            tracked.connection.ping()
         # Pings are due at whole multiples of the interval after the last contact.
         next_ping_ns = (idle_ns // ping_interval_ns + 1) * ping_interval_ns
-        self.schedule.check_at(owned, owned.last_contact_ns + min(next_ping_ns, limit_ns))
+        self.schedule.check_at(tracked, tracked.last_contact_ns + min(next_ping_ns, limit_ns))
 
-    def _check_silent(self, owned: OwnedSession, idle_ns: int, now_ns: int) -> None:
+    def _check_silent(self, tracked: TrackedSession, idle_ns: int, now_ns: int) -> None:
         """End a silent session if its provider is dead. Otherwise, report it and test its port."""
-        silent = fall_silent(owned)
+        silent = fall_silent(tracked)
         retest_ns = min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
         due_ns = now_ns + retest_ns
         is_in_grace = now_ns < silent.grace_until_ns
         if is_in_grace:
             due_ns = min(due_ns, silent.grace_until_ns)
-        self.schedule.check_at(owned, due_ns)
+        self.schedule.check_at(tracked, due_ns)
 
         if silent.is_dead and not is_in_grace:
-            has_lease_ended = idle_ns >= idle_limit_ns(owned)
+            has_lease_ended = idle_ns >= idle_limit_ns(tracked)
             why = "lease expired: its port is closed" if has_lease_ended else "connection lost"
-            self._propose(Expire(owned.id, owned.attachment, why))
+            self._propose(Expire(tracked.id, tracked.attachment, why))
             return
 
-        command = self._build_report(owned.id, owned.attachment, idle_ns // 1_000_000)
+        command = self._build_report(tracked.id, tracked.attachment, idle_ns // 1_000_000)
         # For a session without instances, the command is ``Expire``, which must not come early.
         is_early_expiry = is_in_grace and isinstance(command, Expire)
         if command is not None and not is_early_expiry:
             self._propose(command)
 
         if self.test_port is not None and not silent.is_dead:
-            self.test_port(owned)
+            self.test_port(tracked)

@@ -29,7 +29,7 @@ from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.catalog.leases import report_of_silence
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.registry.sessions.leases import OwnedSessions
+from waypost._server.registry.sessions.leases import TrackedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.sessions.reconciler import Reconciler
 from waypost._server.registry.sessions.redirects import Redirects
@@ -82,7 +82,7 @@ class Liveness:
         self._tokens = TokenExpiry(writes, self._propose)
         self._serving_since_ns = clock()
         """The time at which the node started or last regained its quorum."""
-        self.sessions = OwnedSessions(self._propose, self.build_report)
+        self.sessions = TrackedSessions(self._propose, self.build_report)
         self._reconciler = Reconciler(name, self.sessions)
         self.evicted_count = 0
         """The number of instances that this node has evicted."""

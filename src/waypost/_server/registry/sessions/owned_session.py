@@ -56,7 +56,7 @@ class SilentState(PortEvidence):
     """Called as soon as a test shows that the provider is dead."""
 
 
-class OwnedSession:
+class TrackedSession:
     """The lease state of a session that this node owns."""
 
     __slots__ = (
@@ -94,39 +94,39 @@ class OwnedSession:
         """The client's address, which determines the addresses that the node may test."""
 
 
-def fall_silent(owned: OwnedSession) -> SilentState:
+def fall_silent(tracked: TrackedSession) -> SilentState:
     """Mark a session as silent, and close its connection.
 
     The catalog may evict some instances of a silent session. The client notices that only when it
     attaches again, and closing the connection makes it do so.
     """
-    connection = owned.connection
-    owned.connection = None
-    if owned.silent is None:
+    connection = tracked.connection
+    tracked.connection = None
+    if tracked.silent is None:
         # If the client is silent on an open connection, a firewall may be blocking its packets.
-        owned.silent = SilentState(may_be_filtered=connection is not None)
-    silent = owned.silent
+        tracked.silent = SilentState(may_be_filtered=connection is not None)
+    silent = tracked.silent
 
     if connection is not None:
         connection.session_expired()
     return silent
 
 
-def idle_limit_ns(owned: OwnedSession) -> int:
+def idle_limit_ns(tracked: TrackedSession) -> int:
     """Return how long a session may be idle before it becomes silent.
 
     That is normally its TTL. A lease that is renewed by requests may have a shorter grace period,
     after which its instance becomes suspect.
     """
-    if 0 < owned.grace_ns < owned.ttl_ns:
-        is_renewed_by_requests = owned.id.startswith(LEASE_PREFIX)
+    if 0 < tracked.grace_ns < tracked.ttl_ns:
+        is_renewed_by_requests = tracked.id.startswith(LEASE_PREFIX)
         if is_renewed_by_requests:
-            return owned.grace_ns
-    return owned.ttl_ns
+            return tracked.grace_ns
+    return tracked.ttl_ns
 
 
-def latest_contact_ns(owned: OwnedSession) -> int:
+def latest_contact_ns(tracked: TrackedSession) -> int:
     """Return the time of the last renewal, or of the last data on the connection if it is later."""
-    if owned.connection is None:
-        return owned.last_contact_ns
-    return max(owned.last_contact_ns, owned.connection.last_contact_ns)
+    if tracked.connection is None:
+        return tracked.last_contact_ns
+    return max(tracked.last_contact_ns, tracked.connection.last_contact_ns)

@@ -21,7 +21,7 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.sessions.address_reuse import (
     AddressReuse,
-    last_owned_at_ms,
+    last_held_at_ms,
     read_record,
 )
 from waypost.model import InstanceId, InstanceKey, Revision, ServiceName, Silence
@@ -117,14 +117,14 @@ class Sweeper:
 
             silence = record.silence
             silent_for_ms = now_ms - silence.heard_ms
-            owned_at_ms = last_owned_at_ms(record, silence, serving_since_ms)
+            held_at_ms = last_held_at_ms(record, silence, serving_since_ms)
             case = Case(
                 record=record,
                 silence=silence,
                 service=censuses[service],
                 silent_ms=min(silent_for_ms, serving_for_ms),
                 hold_ms=self._hold_ms_of(key, silence),
-                has_lost_address=self._address_reuse.has_lost_address(record, owned_at_ms),
+                has_lost_address=self._address_reuse.has_lost_address(record, held_at_ms),
                 is_revoked=_is_revoked(catalog, key),
             )
             result = decide(case)

@@ -66,7 +66,7 @@ class TokenExpiry:
         is_due = has_expired_token or can_forget
         if not is_due:
             # If this returns True, the clock assumes that the entry will be written.
-            is_due = clock.mark_record_if_due(catalog, now_ns)
+            is_due = clock.mark_time_entry_if_due(catalog, now_ns)
         if not is_due:
             return
 

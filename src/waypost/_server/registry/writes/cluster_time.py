@@ -15,7 +15,7 @@ Session leases do not use cluster time, so an outage does not expire them.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from waypost._server.catalog.downtime import JUMP_MS, RECORD_EVERY_MS
+from waypost._server.catalog.downtime import JUMP_MS, TIME_ENTRY_EVERY_MS
 from waypost._server.catalog.state import Catalog
 
 _REPEAT_AFTER_MS: Final = JUMP_MS
@@ -75,8 +75,8 @@ class ClusterClock:
         self._read_wall_ms = wall_ms
         self._time: ClusterTime | None = None
         """The running time, or None until ``stamp`` or ``follow`` has started it."""
-        self._last_record = _Moment(cluster_ms=0, wall_ms=0)
-        """The moment at which ``mark_record_if_due`` last returned True."""
+        self._last_time_entry = _Moment(cluster_ms=0, wall_ms=0)
+        """The moment at which ``mark_time_entry_if_due`` last returned True."""
 
     @property
     def is_running(self) -> bool:
@@ -121,7 +121,7 @@ class ClusterClock:
         # to be over three hours, and the estimate would be 15:05.
         return min(estimate_ms, current_wall_ms)
 
-    def mark_record_if_due(self, catalog: Catalog, now_ns: int) -> bool:
+    def mark_time_entry_if_due(self, catalog: Catalog, now_ns: int) -> bool:
         """Return True if the caller must now write a *record*, an entry that only stores the time.
 
         Downtime is measured from the latest entry, so a record is due if that entry is old or the
@@ -132,18 +132,18 @@ class ClusterClock:
             return False
 
         entry = _latest_entry(catalog)
-        is_entry_old = now.cluster_ms - entry.cluster_ms >= RECORD_EVERY_MS
+        is_entry_old = now.cluster_ms - entry.cluster_ms >= TIME_ENTRY_EVERY_MS
         is_entry_outdated = is_entry_old or now.has_jumped_since(entry)
         if is_entry_outdated and _has_deadlines(catalog):
-            self._last_record = now
+            self._last_time_entry = now
             return True
         return False
 
     def _has_just_recorded(self, now: _Moment) -> bool:
         """Return True if this node's last record is recent, and still matches its wall clock."""
         # A new jump must be recorded at once, because the cluster may stop at any time.
-        is_recent = now.cluster_ms - self._last_record.cluster_ms < _REPEAT_AFTER_MS
-        return is_recent and not now.has_jumped_since(self._last_record)
+        is_recent = now.cluster_ms - self._last_time_entry.cluster_ms < _REPEAT_AFTER_MS
+        return is_recent and not now.has_jumped_since(self._last_time_entry)
 
 
 def _has_deadlines(catalog: Catalog) -> bool:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._protocol.native.commands import Command, Origin
-from waypost._server.registry.writes.replica import Owner, Proposal
+from waypost._server.registry.writes.replica import OutcomeReceiver, Proposal
 from waypost._server.runtime.problems import report_to_loop
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -88,7 +88,7 @@ class Forwarding:
     ``_committed`` until this node has applied its entry. A retry moves it back to ``_open``.
     ``waiting_commands`` and ``waiting_bytes`` count the writes in all three stages.
 
-    A ``Proposal`` is a batch of writes. The *owner* of a write is the object that receives its
+    A ``Proposal`` is a batch of writes. The *receiver* of a write is the object that receives its
     outcome. A leader is given by its node id, and 0 means that there is no leader to send to.
     """
 
@@ -127,7 +127,7 @@ class Forwarding:
         self,
         part: bytes,
         commands: list[Command],
-        owner: Owner,
+        receiver: OutcomeReceiver,
         request_id: int,
         origin: Origin | None,
         protocol: str = "",
@@ -135,7 +135,7 @@ class Forwarding:
         """Queue a write for the next ``flush``. ``part`` is the encoded form of ``commands``."""
         if not self._open.items:
             self._open_since_ns = self._clock()
-        self._open.items.append((part, commands, owner, request_id, origin, protocol))
+        self._open.items.append((part, commands, receiver, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 

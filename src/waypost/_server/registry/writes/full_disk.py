@@ -35,8 +35,8 @@ from waypost._server.registry.writes.essential_writes import (
     is_essential,
     is_removal,
 )
-from waypost._server.registry.writes.remote_owner import RemoteOwner
-from waypost._server.registry.writes.replica import Owner, Proposal, Replica
+from waypost._server.registry.writes.remote_owner import RemoteReceiver
+from waypost._server.registry.writes.replica import OutcomeReceiver, Proposal, Replica
 from waypost._server.tenants import tenant_of
 
 ENTRY_BYTES: Final = 1_536
@@ -62,7 +62,7 @@ class _Write(NamedTuple):
 
     encoded: bytes
     commands: list[Command]
-    owner: Owner
+    receiver: OutcomeReceiver
     """The object that is notified of the write's outcome."""
     request_id: int
     origin: Origin | None
@@ -125,7 +125,9 @@ class Reserve:
         accepted: list[_Write] = []
         if replica.has_open_batch:
             self._spent_on_batch.clear()
-        while replica.has_open_batch:  # The owner of a failed write may offer other writes at once.
+        while (
+            replica.has_open_batch
+        ):  # The receiver of a failed write may offer other writes at once.
             accepted += self._select(replica.take_open(), replica.catalog)
 
         for write in accepted:
@@ -140,20 +142,22 @@ class Reserve:
             for number, write in enumerate(writes)
         ]
 
-        # The writes that a follower forwarded together share one ``RemoteOwner``. They get one
+        # The writes that a follower forwarded together share one ``RemoteReceiver``. They get one
         # response, so they fail together.
-        failing: set[RemoteOwner] = set()
+        failing: set[RemoteReceiver] = set()
         for write, is_allowed in zip(writes, allowed, strict=True):
-            if not is_allowed and isinstance(write.owner, RemoteOwner):
-                failing.add(write.owner)
+            if not is_allowed and isinstance(write.receiver, RemoteReceiver):
+                failing.add(write.receiver)
 
         for write, is_allowed in zip(writes, allowed, strict=True):
-            fails_with_others = isinstance(write.owner, RemoteOwner) and write.owner in failing
+            fails_with_others = (
+                isinstance(write.receiver, RemoteReceiver) and write.receiver in failing
+            )
             if is_allowed and not fails_with_others:
                 yield write
             else:
                 error = refusal(None, is_writable=False, is_in_doubt=False)
-                write.owner.failed(write.request_id, error)
+                write.receiver.failed(write.request_id, error)
 
     def _admit(self, write: _Write, catalog: Catalog, *, is_carried_over: bool) -> bool:
         """Charge a write to its budgets and return True, unless the write is not allowed.

@@ -26,8 +26,8 @@ from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost._server.registry.writes.forwarding import Forwarding, Send
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.gathering import Gathering
-from waypost._server.registry.writes.remote_owner import RemoteOwner
-from waypost._server.registry.writes.replica import Owner, Proposal, Replica
+from waypost._server.registry.writes.remote_owner import RemoteReceiver
+from waypost._server.registry.writes.replica import OutcomeReceiver, Proposal, Replica
 from waypost._server.registry.writes.slow_log import SlowLog
 from waypost._server.runtime.timers import Timers
 from waypost._server.transport import peer_frames
@@ -56,13 +56,13 @@ class WriteQueue:
 
     - The leader collects writes in the open batch of its ``Replica``, and appends them to the log.
     - A follower collects writes in ``forwarding``, and sends them to the leader. They arrive there
-      through ``on_peer_frame``, and are offered again with a ``RemoteOwner``.
+      through ``on_peer_frame``, and are offered again with a ``RemoteReceiver``.
     - If etcd stores the log, there is no leader, and every node appends its own writes.
 
     In every role, ``forwarding`` also holds the writes that wait for a retry. ``_reroute`` then
     either leaves them there to be sent, or moves them back to the open batch.
 
-    The *owner* of a write is the object that receives its outcome.
+    The *receiver* of a write is the object that receives its outcome.
     """
 
     def __init__(
@@ -122,13 +122,13 @@ class WriteQueue:
     def offer(
         self,
         part: bytes,
-        owner: Owner,
+        receiver: OutcomeReceiver,
         request_id: int,
         origin: Origin | None = None,
         protocol: str = "",
         decoded: list[Command] | None = None,
     ) -> None:
-        """Queue a write and report its outcome to ``owner``.
+        """Queue a write and report its outcome to ``receiver``.
 
         ``part`` is the result of ``encode_part``. ``origin`` is a deduplication id, which ensures
         that the write takes effect only once even if the client resubmits it to another node.
@@ -142,28 +142,32 @@ class WriteQueue:
         commands = decoded or decode_part(part)
 
         if self.failure is not None:
-            owner.failed(request_id, self.failure)
+            receiver.failed(request_id, self.failure)
             return
         # Forwarded writes are exempt, because refusing one would fail its whole batch. The node
         # that received such a write from its client has already applied its own --shut-out.
-        if self.shut_out and not isinstance(owner, RemoteOwner) and self.is_shut_out(commands):
+        if (
+            self.shut_out
+            and not isinstance(receiver, RemoteReceiver)
+            and self.is_shut_out(commands)
+        ):
             why = "The node refuses this write because of --shut-out. Ask the registry's operator."
-            owner.failed(request_id, ReadOnly(why))  # Clients retry this without a failover.
+            receiver.failed(request_id, ReadOnly(why))  # Clients retry this without a failover.
             return
         version = self._replica.catalog.version
         # Forwarded writes are exempt again. An older follower may forward a field that it does not
         # know, but the catalog then ignores that field on every node.
-        if version < NEWEST and not isinstance(owner, RemoteOwner):
+        if version < NEWEST and not isinstance(receiver, RemoteReceiver):
             try:
                 require_version(commands, version)
             except Rejected as error:
-                owner.failed(request_id, error)
+                receiver.failed(request_id, error)
                 return
 
         if self.can_append:
-            self._replica.offer(part, commands, owner, request_id, origin, protocol)
+            self._replica.offer(part, commands, receiver, request_id, origin, protocol)
         else:
-            self.forwarding.offer(part, commands, owner, request_id, origin, protocol)
+            self.forwarding.offer(part, commands, receiver, request_id, origin, protocol)
 
         if not self._may_offers_wait:
             self._gathering.is_active = False  # An ordinary write ends the delay for all writes.
@@ -326,11 +330,11 @@ class WriteQueue:
         """Keep the writes that are safe to retry in ``forwarding``, and fail the others."""
         repeatable = Proposal()
         for item in proposal.items:
-            _part, _commands, owner, request_id, origin, _protocol = item
+            _part, _commands, receiver, request_id, origin, _protocol = item
             is_safe_to_retry = is_certain or origin is not None
             # A forwarded write is returned to its follower, which decides about the retry.
-            if isinstance(owner, RemoteOwner) or not is_safe_to_retry:
-                owner.failed(request_id, error)
+            if isinstance(receiver, RemoteReceiver) or not is_safe_to_retry:
+                receiver.failed(request_id, error)
             else:
                 repeatable.items.append(item)
 
@@ -374,19 +378,19 @@ class WriteQueue:
 
     def _take_forward(self, src: int, message: Forward) -> None:
         """Add a follower's writes to the open batch, or reject them."""
-        owner = RemoteOwner(self.forwarding.send, src, message.request_id, len(message.parts))
+        receiver = RemoteReceiver(self.forwarding.send, src, message.request_id, len(message.parts))
         waiting_bytes = self._replica.waiting_bytes
 
         # ``failed`` rejects the whole batch, and ignores its first argument.
         if self._log is None or not self._log.can_append:
-            owner.failed(0, Unavailable("This node is not the leader."))
+            receiver.failed(0, Unavailable("This node is not the leader."))
             return
         if waiting_bytes > FORWARDED_BYTES_MAX:
             why = (
                 f"The leader has {waiting_bytes >> 10} KiB of pending writes. Try again in a "
                 "moment."
             )
-            owner.failed(0, Overloaded(why))
+            receiver.failed(0, Overloaded(why))
             return
 
         # The follower sends an empty list if no write has an origin, or none has a protocol.
@@ -394,4 +398,4 @@ class WriteQueue:
         protocols = message.protocols or [""] * len(message.parts)
         writes = list(zip(message.parts, origins, protocols, strict=True))
         for number, (part, origin, protocol) in enumerate(writes):
-            self.offer(part, owner, number, origin, protocol)
+            self.offer(part, receiver, number, origin, protocol)

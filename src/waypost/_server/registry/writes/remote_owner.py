@@ -1,6 +1,6 @@
 """The leader's side of write forwarding: respond to a follower that has sent a batch of writes.
 
-Each queued write has an *owner*, the object that receives its outcome. ``RemoteOwner`` is the owner
+Each queued write has an *receiver*, the object that receives its outcome. ``RemoteReceiver`` is the receiver
 of all writes in one forwarded batch. The follower's side is in ``forwarding``.
 """
 
@@ -16,7 +16,7 @@ from waypost._server.transport.peer_frames import (
 from waypost.errors import WaypostError
 
 
-class RemoteOwner:
+class RemoteReceiver:
     """Collects the results of a batch of forwarded writes and sends them to the follower.
 
     The leader queues each write with its position in the batch as the request id, so that is what

@@ -43,7 +43,7 @@ a separate entry.
 """
 
 
-class Owner(Protocol):
+class OutcomeReceiver(Protocol):
     """The object that submitted a write and is notified of the write's outcome."""
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
@@ -59,8 +59,8 @@ class Owner(Protocol):
         ...
 
 
-Item = tuple[bytes, list[Command], Owner, int, Origin | None, str]
-"""One queued write: its bytes, commands, owner, request id, origin and protocol.
+Item = tuple[bytes, list[Command], OutcomeReceiver, int, Origin | None, str]
+"""One queued write: its bytes, commands, receiver, request id, origin and protocol.
 
 A plain tuple is the cheapest type to create and unpack on this hot path.
 """
@@ -137,17 +137,17 @@ class Proposal:
     ) -> None:
         """Report the outcomes of each write to the write's submitter."""
         for item, revision, write_outcomes in zip(self.items, revisions, outcomes, strict=True):
-            _part, _commands, owner, request_id, _origin, _protocol = item
+            _part, _commands, receiver, request_id, _origin, _protocol = item
             try:
-                owner.completed(request_id, revision, write_outcomes)
+                receiver.completed(request_id, revision, write_outcomes)
             except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
                 on_bug(bug)
 
     def failed(self, error: WaypostError, on_bug: OnBug) -> None:
         """Report an error to the submitter of each write."""
-        for _part, _commands, owner, request_id, _origin, _protocol in self.items:
+        for _part, _commands, receiver, request_id, _origin, _protocol in self.items:
             try:
-                owner.failed(request_id, error)
+                receiver.failed(request_id, error)
             except Exception as bug:  # noqa: BLE001 - a submitter must not stop the log
                 on_bug(bug)
 
@@ -175,7 +175,7 @@ class Replica:
         self,
         part: bytes,
         commands: list[Command],
-        owner: Owner,
+        receiver: OutcomeReceiver,
         request_id: int,
         origin: Origin | None = None,
         protocol: str = "",
@@ -186,7 +186,7 @@ class Replica:
         ensures that the write takes effect only once even if the client resubmits it to another
         node.
         """
-        self._open.items.append((part, commands, owner, request_id, origin, protocol))
+        self._open.items.append((part, commands, receiver, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
@@ -284,7 +284,7 @@ def _writes_in_next_entry(items: list[Item]) -> int:
     """
     cost = 0
     for count, item in enumerate(items):
-        _part, commands, _owner, _request_id, _origin, _protocol = item
+        _part, commands, _receiver, _request_id, _origin, _protocol = item
         for command in commands:
             # The ``ActFor`` of an authenticated write only names its sender.
             if type(command) is not ActFor:
