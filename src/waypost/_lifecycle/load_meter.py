@@ -17,6 +17,13 @@ A *traffic report* counts the requests by status and latency, as a Python consum
   web page, is counted separately.
 
 A *status* is a label for the outcome of a request (see ``STATUSES``), in which "" is a success.
+
+Distinguishes calls from health checks, which must not dilute the error rate of a service.
+
+A new version gets few calls, but as many checks as the old one. Checks that were counted would
+therefore make the new version look better than it is.
+
+Notices the code with which a handler of aiohttp or Sanic closes its WebSocket.
 """
 
 import os
@@ -24,13 +31,13 @@ from collections import Counter
 from collections.abc import Callable
 from math import log1p
 from time import monotonic_ns
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from waypost._client.settings.variables import TRAFFIC_VARIABLE, is_on
 from waypost._lifecycle.messages import InFlight
-from waypost._lifecycle.request_kinds import RequestKind
 from waypost._os.counter_lock import counter_lock
 from waypost._os.safe_logging import never_raises, report_fault
+from waypost._protocol.calls.call_target import PAGE_HEADER, PROBE_HEADER
 from waypost._protocol.reports.attempt_keys import (
     LONG_POLL,
     OVERDUE,
@@ -41,10 +48,26 @@ from waypost._protocol.reports.attempt_keys import (
     long_poll_status,
 )
 from waypost._protocol.reports.routes import route_of
-from waypost._protocol.reports.statuses import CANCELED, FAILURES, REDIRECT
+from waypost._protocol.reports.statuses import CANCELED, FAILURES, REDIRECT, status_of_close
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import OVERDUE_S, bucket_of
 from waypost.model import LoadReport
+
+RequestKind = Literal["call", "page part", "probe"]
+"""Traffic reports omit probes, and list the parts of web pages separately. See ``PageRole``."""
+
+PROBE_PATHS: Final = frozenset((
+    "/health", "/health/", "/healthz", "/healthcheck", "/health/live", "/health/ready",
+    "/livez", "/readyz", "/ready", "/metrics", "/metrics/",
+))  # fmt: skip
+"""The usual paths, which identify the checks of curl, HAProxy, Traefik and other plain clients."""
+PROBE_AGENTS: Final = (
+    "kube-probe/", "Envoy/HC", "Consul Health Check", "ELB-HealthChecker/", "GoogleHC/",
+    "Prometheus/",
+)  # fmt: skip
+"""The beginnings of the ``User-Agent`` headers of programs that only check or scrape."""
+PROBE_METHODS: Final = ("/grpc.health.", "/grpc.reflection.", "/grpc.channelz.")
+"""The beginnings of the names of gRPC's own methods."""
 
 NOTICEABLE_NS: Final = 10_000_000
 """The latency above which a server checks whether the caller is still connected.
@@ -68,6 +91,14 @@ _Phase = Literal["waiting", "streaming", "weightless", "ended"]
 A request is "waiting" until its first chunk, and then "streaming" if more chunks may follow. One
 that adds no load is "weightless" instead of both. In the end, every request is "ended".
 """
+
+
+def kind_of(path: str, header: Callable[[str], str | None]) -> RequestKind:
+    """Classify an HTTP request. ``header`` returns the value for a name in lower case."""
+    agent = header("user-agent") or ""
+    if path in PROBE_PATHS or header(PROBE_HEADER) or agent.startswith(PROBE_AGENTS):
+        return "probe"
+    return "page part" if header(PAGE_HEADER) else "call"
 
 
 def _tally_key(status: str, bucket: int) -> AttemptKey:
@@ -388,3 +419,16 @@ class MeasuredRequest:
             self._is_overdue = True
             prefix = LONG_POLL if now_ns < self.long_poll_until_ns else self._prefix
             self._meter.count(prefix, OVERDUE)
+
+
+def measure_close(socket: Any, request: MeasuredRequest, is_open: Callable[[], bool]) -> None:
+    """Wrap ``socket.close``. The frameworks keep only the code of the client's reply."""
+    close = socket.close
+
+    async def close_measured(*arguments: Any, **options: Any) -> Any:
+        code = arguments[0] if arguments else options.get("code")
+        if code is not None and is_open():
+            request.end(status_of_close(code))
+        return await close(*arguments, **options)
+
+    socket.close = close_measured

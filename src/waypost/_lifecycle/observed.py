@@ -7,37 +7,492 @@ the registry.
 
 If the program has several servers, ``ServerChoice`` picks one. All workers with that address form
 the server, which can serve requests as long as one of them can.
+
+The owner's end of the connection to one worker process of a server.
+
+The *owner* is the process that registers the instance. Each worker has an *observer*, a thread that
+connects to the owner and sends a secret as its first line. The observer then sends its ``State``
+after each change, and a ``Report`` in response to each ``Poll``.
+
+Chooses the server to register if a program runs several, such as an API and an admin server.
+
+Each worker process reports the addresses of its server, and the settings of its *hook*, which is
+Waypost's code in that server. A hook is *in code* if the user has added it to the application.
+This module runs in the *owner*, the process that registers the instance. The owner has settings of
+its own, such as the options of ``waypost run``.
+
+The server on the port that the user has chosen wins, then one with a hook in code, and then the one
+that began to start first. ``ServerChoice._rank`` has the complete order.
+
+Gives a server that has lost all working workers some time to start new ones.
+
+Sends the load and traffic reports of a server's worker processes to the registry.
+
+The workers only measure. This module runs in the process that has registered their instance, and
+adds the instance's name and id to each report.
+
+Finds the requests in flight for which the stop of a server must wait.
+
+There are two sources. Each worker process reports the requests that have reached its application.
+The kernel's statistics of the server's sockets (see ``connections``) reveal the others: requests
+that a busy server queues, and uploads that it buffers.
 """
 
 import asyncio
+import hmac
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, NamedTuple, Protocol, cast
 
+import msgspec
+
+from waypost._balance.load_weights import REPORT_S
 from waypost._client.core import ClientCore
+from waypost._client.provider.check import Check
 from waypost._client.provider.registration import Registration
 from waypost._client.registry import TTL_DEFAULT_S
-from waypost._lifecycle.messages import InFlight, Poll, Report
-from waypost._lifecycle.observed_worker import Worker, workers_at
-from waypost._lifecycle.replacement import ReplacementWait
-from waypost._lifecycle.report_forwarder import ReportForwarder
+from waypost._decoding import UNDECODABLE
+from waypost._lifecycle.channel import foreign_peer
+from waypost._lifecycle.connections import FIRST_PAUSE_S, Connections, is_closed
+from waypost._lifecycle.messages import InFlight, Poll, Report, State, decode_observation, encode
 from waypost._lifecycle.server import Server
-from waypost._lifecycle.server_choice import ServerChoice
-from waypost._lifecycle.settings import InstanceSettings
-from waypost._lifecycle.sockets import Listening
-from waypost._lifecycle.worker_requests import WorkerRequests
+from waypost._lifecycle.settings import BLOCKED_S, InstanceSettings
+from waypost._lifecycle.sockets import Listening, cpu_time, is_descendant, preferred
+from waypost._os.concealed import conceal, reveal
 from waypost._os.forks import close_in_children
 from waypost._os.safe_logging import SafeLogger
+from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._protocol.native import wire
+from waypost.model import LoadReport
 
 log = SafeLogger("waypost.integrations")
+
+SETTLE_S: Final = 1.0
+"""How long a worker without requests must live to count as working, which excludes a crash loop."""
+_LINE_BYTES_MAX: Final = 16 << 20
+"""The size of a message, which allows for a list of 100,000 requests in flight."""
+
+REPLACEMENT_S: Final = 5.0
+"""The shortest wait for a working worker, and the interval at which a wait checks the port."""
 
 _POLLS_PER_LEASE: Final = 4
 """How often to check a worker per TTL. It takes three checks to notice that one is frozen."""
 _RESPONSE_S: Final = 0.25
 """How long a stop waits for a worker's report. A worker that takes longer is busy."""
 UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with --port or port=."
+
+
+class WorkerServer(Protocol):
+    """The server to which a ``Worker`` belongs. See ``ObservedServer``."""
+
+    connections: set["Worker"]
+    workers: list["Worker"]
+
+    def update(self) -> None: ...
+
+    def poll_for(self, worker: "Worker") -> Poll: ...
+
+    def forward(self, worker: "Worker", report: Report) -> None: ...
+
+
+class Worker(asyncio.Protocol):
+    """The connection to one observer.
+
+    Attributes:
+        state: The latest state that the observer has sent.
+        is_settled: Whether the worker has completed a request, or has lived for ``SETTLE_S``.
+        is_frozen: Whether the worker has stopped responding to polls. See ``check``.
+        requests: The requests in flight, which a report lists only during a stop.
+        has_responded: An event that is clear while a poll waits for its report.
+    """
+
+    state: State
+
+    def __init__(self, server: WorkerServer, secret: str) -> None:
+        self._server = server
+        self._secret = secret
+        self._buffer = b""
+        self._is_authenticated = False
+        self._is_foreign = False
+        """Whether the worker runs as another user."""
+        self._timer: asyncio.TimerHandle | None = None
+        """The one pending timer. Until the secret arrives, it aborts the connection after a while.
+
+        From then on, it is the timer of ``poll_later``.
+        """
+        self._silent_s = 0.0
+        """How long the current poll has had no response."""
+        self._cpu_time: float | None = None
+        """The CPU time at the previous check of a silent worker, or None before the first one."""
+
+        self.is_settled = False
+        self.is_frozen = False
+        self.has_websockets = False
+        self.requests: list[InFlight] | None = None
+        self.has_responded = asyncio.Event()
+        self.has_responded.set()
+
+    @property
+    def ports(self) -> set[int]:
+        return {address.port for address in self.state.addresses if address.port}
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        connection = transport.get_extra_info("socket")
+        close_in_children(connection)
+
+        # A worker has another user if its server gives up root, as with 'gunicorn --user'.
+        # Such a worker is accepted only if it descends from this process.
+        pid = foreign_peer(connection)
+        self._is_foreign = pid is not None
+        if pid is not None and not is_descendant(pid):
+            self.transport.abort()
+        else:
+            self._server.connections.add(self)
+            self._timer = asyncio.get_running_loop().call_later(BLOCKED_S, self.transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        *lines, self._buffer = (self._buffer + data).split(b"\n")
+        if not self._is_authenticated:
+            secret = reveal(self._secret).encode()
+            if not lines or not hmac.compare_digest(lines.pop(0), secret):
+                self.transport.abort()
+                return
+            self._is_authenticated = True
+            self._cancel_timer()
+
+        if len(self._buffer) > _LINE_BYTES_MAX:
+            self.transport.abort()
+
+        try:
+            for message in map(decode_observation, lines):
+                if isinstance(message, State):
+                    self._take_state(message)
+                elif isinstance(message, Report):
+                    self._take_report(message)
+                else:  # The message is ``Active``: an idle worker has received a request.
+                    self.poll()
+        except UNDECODABLE as error:
+            log.warning(
+                "Cannot read the message of a hook (%s). Install the same version of Waypost for "
+                "the command and for its program.",
+                error,
+            )
+            self.transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._cancel_timer()
+        self.has_responded.set()
+        self._server.connections.discard(self)
+        if self in self._server.workers:
+            self._server.workers.remove(self)
+            self._server.update()
+
+    def poll(self) -> None:
+        self._cancel_timer()
+        if not self.transport.is_closing():
+            self.has_responded.clear()
+            self.transport.write(encode(self._server.poll_for(self)))
+
+    def poll_later(self, delay_s: float) -> None:
+        self._cancel_timer()
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self.poll)
+
+    def check(self, interval_s: float) -> None:
+        """Poll the worker, or find out why it has not responded since the previous check."""
+        if self.has_responded.is_set():
+            self.poll()
+            return
+
+        # A long computation in C keeps the observer's thread from running. A silent worker
+        # therefore counts as frozen only if it uses no CPU time, or stays silent for too long.
+        previous_cpu_time = self._cpu_time
+        self._cpu_time = cpu_time(self.state.pid)
+        self._silent_s += interval_s
+        self.is_frozen = self._cpu_time == previous_cpu_time or self._silent_s > BLOCKED_S
+        self._server.update()
+
+    def _drop_untrusted_registry(self, settings: InstanceSettings) -> None:
+        """Ignore the registry that a worker names if it runs as another user.
+
+        That user must not make this process read a file, or send its token elsewhere.
+        """
+        if self._is_foreign:
+            settings.options.pop("registry", None)
+            settings.variables.pop("registry", None)
+
+    def _restore_types(self, settings: InstanceSettings) -> None:
+        """Give the decoded settings their original types."""
+        for values in settings.options, settings.variables:
+            registry = conceal(values.pop("registry", None))
+            if registry:
+                values["registry"] = registry
+
+        checks = settings.options.get("checks")
+        if checks:
+            settings.options["checks"] = msgspec.convert(checks, list[Check])
+
+    def _take_state(self, state: State) -> None:
+        self._drop_untrusted_registry(state.settings)
+        self._restore_types(state.settings)
+        self.state = state
+        if self not in self._server.workers:
+            self._server.workers.append(self)
+        if state.phase != "starting":
+            asyncio.get_running_loop().call_later(SETTLE_S, self._settle)
+        self._server.update()
+
+    def _take_report(self, report: Report) -> None:
+        self.requests = report.requests
+        self._silent_s = 0.0
+        self._cpu_time = None
+        self.has_websockets = report.has_websockets
+        self.has_responded.set()
+
+        if self.is_frozen:
+            self.is_frozen = False
+            self._server.update()
+        if report.load is not None and report.load.completed:
+            self._settle()
+        self._server.forward(self, report)
+
+    def _settle(self) -> None:
+        if not (self.is_settled or self.transport.is_closing()):
+            self.is_settled = True
+            self._server.update()
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+def workers_at(address: Listening, workers: list[Worker]) -> list[Worker]:
+    """Return the workers that listen at an address."""
+    return [worker for worker in workers if address in worker.state.addresses]
+
+
+class ServerChoice:
+    """Chooses among the servers of one program, and remembers the latest choice.
+
+    Attributes:
+        address: The address of the server that was chosen last, or None before the first choice.
+    """
+
+    def __init__(self, owner_settings: InstanceSettings, workers: list[Worker]) -> None:
+        """``workers`` is the live list of all the program's workers, oldest first."""
+        self._owner_settings = owner_settings
+        self._workers = workers
+        self.address: Listening | None = None
+
+    def choose(self, serving: list[Worker], *, may_wait: bool) -> Listening | None:
+        """Return the address of the best server among the workers that serve requests.
+
+        If ``may_wait`` is true, return None while a better server is expected to appear.
+        """
+        best = min(serving, key=self._rank)
+        if may_wait and self._expects_better(best, serving):
+            return None
+
+        self.address = preferred(best.state.addresses, self._chosen_port(best))
+        return self.address
+
+    def _rank(self, worker: Worker) -> tuple[bool, ...]:
+        """Return a worker's drawbacks, the most serious one first. The lowest rank wins."""
+        lacks_chosen_port = self._chosen_port(worker) not in worker.ports
+        serves_no_port = PLACEHOLDER_PORT in worker.ports  # A Celery worker is an example.
+        has_automatic_hook = not worker.state.is_in_code
+        changes_address = self.address not in worker.state.addresses
+        started_later = worker.ports.isdisjoint(self._first_ports())
+        return lacks_chosen_port, serves_no_port, has_automatic_hook, changes_address, started_later
+
+    def _expects_better(self, best: Worker, serving: list[Worker]) -> bool:
+        """Return True if the right server is still starting, or its workers are being replaced."""
+        is_chosen_by_user = best.state.is_in_code or self._chosen_port(best) in best.ports
+        if is_chosen_by_user:
+            return False
+
+        if self.address is None:  # Wait for a server that began to start earlier.
+            return bool(best.ports) and best.ports.isdisjoint(self._first_ports())
+        return not workers_at(self.address, serving)  # Wait for the previous choice to return.
+
+    def _chosen_port(self, worker: Worker) -> int | None:
+        """Return the port that the user has set for the owner, or else for a worker's hook."""
+        hooks_port = worker.state.settings.get("port")
+        return cast("int | None", self._owner_settings.get("port", hooks_port))
+
+    def _first_ports(self) -> set[int]:
+        """Return the ports of the server that began to start first."""
+        for worker in self._workers:
+            if worker.ports:
+                return worker.ports
+        return set()
+
+
+class ReplacementWait:
+    """The wait for a working worker, after which a server counts as down.
+
+    A wait lasts for ``REPLACEMENT_S``. While the server's port stays open, a slow application gets
+    twice the time of its first start instead.
+
+    Attributes:
+        has_expired: Whether the wait has ended without a working worker. ``reset`` clears it.
+    """
+
+    def __init__(self, server: Server, on_expiry: Callable[[], None]) -> None:
+        self._server = server
+        self._on_expiry = on_expiry
+        self._limit_s = REPLACEMENT_S
+        self._timer: asyncio.TimerHandle | None = None
+        """The latest timer, or None if no wait has begun since the last ``reset``."""
+        self.has_expired = False
+
+    def allow_for_start(self, start_s: float) -> None:
+        """Adapt the wait to an application whose first start has taken ``start_s`` seconds."""
+        self._limit_s = max(REPLACEMENT_S, 2 * start_s)
+
+    def begin(self) -> None:
+        """Begin to wait, unless a wait is in progress or has expired."""
+        if self._timer is None:
+            self._check_later(monotonic() + self._limit_s)
+
+    def reset(self) -> None:
+        """End the wait, because the server has a working worker."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
+        self.has_expired = False
+
+    def _check_later(self, until_s: float) -> None:
+        self._timer = asyncio.get_running_loop().call_later(REPLACEMENT_S, self._check, until_s)
+
+    def _check(self, until_s: float) -> None:
+        """Keep waiting while time is left and the port is open, and otherwise expire."""
+        listening = self._server.listening
+        if monotonic() < until_s and listening and not is_closed(listening):
+            self._check_later(until_s)
+        else:
+            self.has_expired = True
+            self._on_expiry()
+
+
+class Destination(NamedTuple):
+    """The client that sends the reports, and the instance that they describe."""
+
+    core: ClientCore
+    registration: Registration
+
+
+class ReportForwarder:
+    """Forwards the reports of one server's workers.
+
+    Attributes:
+        destination: Where the reports go, or None until the instance is registered.
+        sends_load: False if the instance's load is reported from another source than its workers.
+    """
+
+    def __init__(self) -> None:
+        self.destination: Destination | None = None
+        self.sends_load = True
+        self._load_interval_s = REPORT_S
+        """The time between two load reports, as the registry has last requested it."""
+
+    def report_to(self, core: ClientCore, registration: Registration) -> None:
+        """Send all further reports through this client, as those of this instance."""
+        self.destination = Destination(core, registration)
+        if core.traffic is not None:
+            core.traffic.source = "provider"
+
+    def forward(self, worker: Worker, report: Report, own_settings: InstanceSettings) -> None:
+        """Send a report, and poll a busy worker again when its next load report is due.
+
+        ``own_settings`` are those of this process, which apply where the worker has none.
+        """
+        if self.destination is None:
+            return
+
+        core, registration = self.destination
+        traffic = core.traffic
+        instance = registration.instance
+        if traffic is not None and report.counts:
+            version = own_settings.with_hook(worker.state.settings).get("version", "")
+            row = instance.service, instance.id, version
+            traffic.tally.add_all(row, report.counts, report.routes)
+            traffic.schedule()
+
+        if report.load is not None:
+            if self.sends_load:
+                self._send_load(core, registration, report.load)
+            worker.poll_later(self._load_interval_s)
+
+    def _send_load(self, core: ClientCore, registration: Registration, load: LoadReport) -> None:
+        connection = core.channel.connection
+        if connection is None or connection.is_silent:
+            return
+
+        instance = registration.instance
+        load = msgspec.structs.replace(load, service=instance.service, id=instance.id)
+        response = connection.start_request(wire.LOAD, wire.encode(load))
+        response.add_done_callback(self._set_load_interval)
+
+    def _set_load_interval(self, response: "asyncio.Future[bytes]") -> None:
+        """Read the response to a load report, which is the milliseconds until the next one."""
+        if not response.cancelled() and response.exception() is None:
+            self._load_interval_s = wire.decode_number(response.result()) / 1000
+
+
+class WorkerRequests:
+    """Combines the two sources during the stop of one server."""
+
+    def __init__(self) -> None:
+        self._sockets = Connections()
+
+    def in_flight(self, listening: Listening, workers: list[Worker]) -> list[InFlight] | None:
+        """Return the requests in flight, given the server's workers, which have just been polled.
+
+        Return None if the requests are unknown, because there are no workers to ask and the system
+        hides its sockets.
+        """
+        if not workers:
+            return self._sockets.requests(listening)
+        if all(worker.is_frozen for worker in workers):
+            return []
+
+        reported = _reported_requests(workers)
+        quiet_s = _longest_client_silence_s(listening, workers, reported)
+        # The workers report their streams, so the sockets need not guess which responses pause.
+        unreported = self._sockets.requests(listening, quiet_s=quiet_s, pauses=False)
+        return reported + (unreported or [])
+
+
+def _reported_requests(workers: list[Worker]) -> list[InFlight]:
+    requests: list[InFlight] = []
+    for worker in workers:
+        if worker.has_responded.is_set() and worker.requests is not None:
+            requests += worker.requests
+        elif not worker.is_frozen:
+            # A worker that has not reported is busy, so it has a request of unknown age.
+            requests.append(InFlight(age_s=inf))
+    return requests
+
+
+def _longest_client_silence_s(
+    listening: Listening, workers: list[Worker], reported: list[InFlight]
+) -> float:
+    """Return how long a client may have been silent for its socket to count as a request."""
+    # While a worker has not begun to respond to one request, others may be queued for any time.
+    lacks_response = any(request.stream_s is None for request in reported)
+    if lacks_response:
+        return inf
+
+    # Nothing is queued, so only an upload is left. Its client pauses no longer than a stream does.
+    has_websockets = any(worker.has_websockets for worker in workers)
+    if listening.protocol == "http" and not has_websockets:
+        return FIRST_PAUSE_S
+
+    return 0  # The messages of a WebSocket or of gRPC could be mistaken for an upload.
 
 
 class ObservedServer(Server):

@@ -31,7 +31,7 @@ from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import Flag, OsLock, start_thread
 
 if TYPE_CHECKING:
-    from waypost._lifecycle.ownership import Ownership
+    from waypost._lifecycle.election import Ownership
 
 log = SafeLogger("waypost.integrations")
 
@@ -128,7 +128,7 @@ class Observer:
         if self._parent is None:
             # Import the module now. On the observer's thread, the import could coincide with a
             # fork, and would then never finish in the child. Only this case needs ``_join``.
-            from waypost._lifecycle.ownership import Ownership as OwnershipClass
+            from waypost._lifecycle.election import Ownership as OwnershipClass
 
             self._join = OwnershipClass.join
         elif not self._connect(self._parent):

@@ -1,17 +1,29 @@
-"""Keeps the registration of one instance in line with its server."""
+"""Keeps the registration of one instance in line with its server.
+
+Logs when an instance's health check fails and recovers, which only the registry knows.
+
+Follows the registry's verdict on a new instance until that instance is ready.
+
+An instance becomes ready when the registry reports that it is healthy and that its version is
+accepted. Polling then stops, because a later verdict or an outage of the registry must not take
+running servers out of a load balancer. That includes a refused token, because a login can expire
+during an outage, and a registry that has lost its data refuses every token.
+"""
 
 import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from waypost._client.core import ClientCore
 from waypost._client.provider.registration import Registration, note_crash, refusal_of, request_of
+from waypost._client.readiness import follow_readiness
 from waypost._client.registry import TTL_DEFAULT_S, Registry
+from waypost._client.settings.namespace import verbatim
 from waypost._client.settings.options import connect_options
 from waypost._client.settings.variables import NOT_REGISTERED
-from waypost._lifecycle.check_log import log_checks
 from waypost._lifecycle.claim import Claim
-from waypost._lifecycle.readiness_follower import ReadinessFollower
 from waypost._lifecycle.server import Ending, Events, Server
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
@@ -19,10 +31,15 @@ from waypost._net.host_port import join_host_port
 from waypost._os.crashes import crash_at_exit
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.tasks import start_task
+from waypost._protocol.health_checks import CheckState
+from waypost._protocol.routing.readiness import ReadyRequest, ReadyState
 from waypost.errors import Denied, Unavailable, WaypostError
 from waypost.model import Record
 
 log = SafeLogger("waypost.integrations")
+
+_OUTPUT_CHARS_MAX: Final = 500
+"""How much of a check's output to log. The output can be a whole page."""
 
 _STATIC_REGISTRY: Final = (
     "is not registered, because the registry's address is a static list. To register it, set "
@@ -34,6 +51,96 @@ _CLIENT_KEYS: Final = ("registry", "namespace", "registers")
 """The settings that configure the client, and are not arguments of the registration."""
 _REFUSED_S: Final = 30.0
 """The pause before a refused replica tries again. Each attempt takes an entry in the log."""
+
+
+async def log_checks(core: ClientCore, registration: Registration, interval_s: float) -> None:
+    """Log each time that the instance's checks begin to fail or pass again, until canceled.
+
+    This polls as often as the checks run, because a watch would send all of the service's changes.
+    """
+    is_failing = False
+    while True:
+        await asyncio.sleep(interval_s)
+        instance = registration.instance
+        service = verbatim(instance.service)
+        name = f"{instance.service}/{instance.id}"
+
+        with suppress(WaypostError):  # The client logs an outage itself.
+            readiness = await core.readiness(ReadyRequest(service, instance=instance.id))
+            state = readiness.state
+            if is_failing and state in ("ready", "canary"):
+                is_failing = False
+                log.announce(f"The health checks of {name} pass again.")
+            elif state == "unhealthy" and not is_failing:
+                results = (await Registry(core).checks(service)).checks
+                is_failing = _log_failures(results, instance.id, name)
+
+
+def _log_failures(results: Iterable[CheckState], instance_id: str, name: str) -> bool:
+    """Log the failed checks of one instance. Return True if there are any."""
+    has_logged = False
+    for result in results:
+        # A check that has not run yet is critical too, but has no output.
+        has_failed = result.status == "critical" and bool(result.output)
+        if result.id == instance_id and has_failed:
+            has_logged = True
+            why = result.output[:_OUTPUT_CHARS_MAX]
+            log.warning("The health check %r of %s fails: %s", result.check.id, name, why)
+    return has_logged
+
+
+class ReadinessFollower:
+    """Keeps the verdict on one server's instance up to date, in a background task.
+
+    Attributes:
+        verdict: The registry's latest response about the readiness of the instance.
+    """
+
+    def __init__(self, server: Server, events: Events, is_stopping: Callable[[], bool]) -> None:
+        self._server = server
+        self._events = events
+        self._is_stopping = is_stopping
+        self._task: asyncio.Task[None] | None = None
+        self.verdict: ReadyState = "unregistered"
+
+    def follow(self, core: ClientCore, registration: Registration) -> None:
+        """Start the task, unless it has been started since the last ``stop``."""
+        if self._task is None:
+            self._task = start_task("readiness", partial(self._run, core, registration))
+
+    def stop(self) -> None:
+        """Cancel the task, and keep the verdict."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    def reset(self) -> None:
+        """Cancel the task, and forget the verdict, because the instance needs a new one."""
+        self.stop()
+        self.verdict = "unregistered"
+
+    async def _run(self, core: ClientCore, registration: Registration) -> None:
+        """Update ``verdict`` until it is "ready", and then wait for the end of the registration."""
+        while self.verdict != "ready":
+            instance = registration.instance
+            request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
+            async for status, error in follow_readiness(core, request):
+                state = status.state
+                if registration.instance.id != instance.id:
+                    break  # The instance has got another id, so start again with that one.
+
+                # Log each new reason, because Kubernetes does not show the body of a failed probe.
+                # "unhealthy" is left out, because every check fails until it first passes.
+                is_new_reason = state not in (self.verdict, "ready", "unhealthy")
+                if is_new_reason and not self._is_stopping():
+                    log.announce(f"{instance.service} is not ready. {error or status.why}")
+                self.verdict = state
+                self._events.updated()
+
+        # The registry may end the registration, for example if another instance supersedes it.
+        # Wake the lifecycle then, so that it reports the error without waiting for its next update.
+        await registration.ended()
+        self._server.changed.set()
 
 
 class Predecessor(NamedTuple):

@@ -2,6 +2,8 @@
 
 On Linux, ``/proc/net/tcp`` lists the inode of each socket, and its process has a link to that inode
 in its ``fd`` directory (see proc(5)). Other systems use psutil.
+
+Reads the state of other processes, from Linux's /proc (see proc(5)) or else with psutil.
 """
 
 import contextlib
@@ -10,12 +12,19 @@ import socket
 import struct
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from waypost._net.ip import is_loopback
+from waypost._os.supervision import parents, status_of
 from waypost._protocol.instance_address import EVERYWHERE
 from waypost.errors import Invalid
+
+# The indexes of the fields that ``status_of`` returns
+_PARENT = 1
+_USER_TIME = 11
+_SYSTEM_TIME = 12
 
 _PROC: Final = Path("/proc")
 # The indexes of the fields in a row of /proc/net/tcp
@@ -27,6 +36,40 @@ _USER: Final = 7
 _TCP: Final = ("tcp", "tcp6")
 _UDP: Final = ("udp", "udp6")
 _LISTEN: Final = "0A"
+
+
+def descendants() -> list[int]:
+    """Return the children of this process, their children, and so on."""
+    if sys.platform != "linux":
+        import psutil
+
+        return [child.pid for child in psutil.Process().children(recursive=True)]
+
+    parent_of = parents()
+    family = [os.getpid()]
+    for member in family:  # The list grows during this breadth-first search.
+        family.extend(pid for pid, parent in parent_of.items() if parent == member)
+    return family[1:]
+
+
+def is_descendant(pid: int) -> bool:
+    """Return True if a Linux process descends from this one."""
+    while pid != os.getpid() and (fields := status_of(pid)):
+        pid = int(fields[_PARENT])
+    return pid == os.getpid()
+
+
+def cpu_time(pid: int) -> float:
+    """Return a number that grows while a process computes, or 0 if it cannot be read."""
+    if sys.platform != "linux":
+        import psutil
+
+        with suppress(psutil.Error):
+            times = psutil.Process(pid).cpu_times()
+            return float(times.user + times.system)
+
+    ticks = status_of(pid)[_USER_TIME : _SYSTEM_TIME + 1]  # Empty if the process has exited.
+    return sum(map(int, ticks))
 
 
 class Listening(NamedTuple):

@@ -4,8 +4,15 @@ Servers stop accepting connections before they run the application's shutdown co
 late to drain. They receive the signal through ``signal.signal``, or through their event loop.
 
 On Windows, ``console_events`` delays Ctrl-C and Ctrl-Break instead.
+
+Delays Ctrl-C and Ctrl-Break on Windows, where they take the place of SIGTERM.
+
+Windows calls the handlers of a console event on a new thread, the most recent handler first. The
+server's signal handler therefore runs only after this module's handler has returned. A process that
+is ended with ``TerminateProcess`` receives no event, and cannot drain.
 """
 
+import atexit
 import os
 import signal
 import sys
@@ -19,6 +26,30 @@ from typing import Any
 
 from waypost._os.safe_logging import never_raises, own_threads
 from waypost._os.threads import Flag, has_greenlets, start_thread
+
+
+def before_console_event(drain: Callable[[], None]) -> None:
+    """Run ``drain`` before the process handles an event. A repeated event is passed on at once.
+
+    A different event waits too, because a supervisor sends Ctrl-Break to its workers after Ctrl-C
+    has reached all of them. Any thread may call this function.
+    """
+    if sys.platform == "win32":
+        import ctypes
+
+        seen: set[int] = set()
+
+        @ctypes.WINFUNCTYPE(ctypes.c_int, ctypes.c_ulong)
+        def handler(event: int) -> bool:
+            if event not in seen:
+                seen.add(event)
+                drain()
+            return False  # Windows now calls the next handler.
+
+        install = ctypes.WinDLL("kernel32", use_last_error=True).SetConsoleCtrlHandler
+        if not install(handler, True):
+            raise ctypes.WinError(ctypes.get_last_error())
+        atexit.register(install, handler, False)  # This also keeps the callback alive.
 
 
 class StopSignal:
@@ -70,7 +101,7 @@ class StopSignal:
     def install(self) -> None:
         """Install a handler that drains the instance before the server's handler runs."""
         if sys.platform == "win32":
-            from waypost._lifecycle.console_events import before_console_event
+            from waypost._lifecycle.stop_signal import before_console_event
 
             if not self._has_console_handler:
                 self._has_console_handler = True

@@ -27,8 +27,7 @@ from typing import Final, Literal, NamedTuple
 
 from waypost._client.provider.own_host import may_be_local
 from waypost._lifecycle.connections import is_closed
-from waypost._lifecycle.observed import UNIX_ONLY, ObservedServer
-from waypost._lifecycle.observed_worker import Worker
+from waypost._lifecycle.observed import UNIX_ONLY, ObservedServer, Worker
 from waypost._lifecycle.settings import WARN_S
 from waypost._lifecycle.sockets import Listening, preferred
 from waypost._net.host_names import server_names

@@ -17,8 +17,7 @@ import socket
 from collections.abc import Awaitable, Callable, Container
 from typing import Final, Protocol
 
-from waypost._lifecycle.processes import descendants
-from waypost._lifecycle.sockets import listeners_of
+from waypost._lifecycle.sockets import descendants, listeners_of
 from waypost._os import signals
 from waypost._os.systemd import notify_systemd
 from waypost._os.terminal import warn

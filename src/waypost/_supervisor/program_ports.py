@@ -7,8 +7,13 @@ from functools import partial
 from typing import Final
 
 from waypost._lifecycle.connections import is_closed
-from waypost._lifecycle.processes import descendants
-from waypost._lifecycle.sockets import Listening, count_waiting, listeners_of, takes_datagrams
+from waypost._lifecycle.sockets import (
+    Listening,
+    count_waiting,
+    descendants,
+    listeners_of,
+    takes_datagrams,
+)
 from waypost._net.host_names import server_names, try_each
 
 PROBE_S: Final = 0.05

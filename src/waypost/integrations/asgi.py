@@ -12,8 +12,7 @@ from typing import Any, TypeVar, Unpack, cast
 
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
-from waypost._lifecycle.measured_apps import AppWrapper, is_callable_with
-from waypost._lifecycle.measured_asgi import MeasuredAsgi
+from waypost._lifecycle.middleware import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
 from waypost.integrations._servers.other import AppHook, declare
 

@@ -11,8 +11,7 @@ from functools import partial
 from typing import Any, TypeVar, Unpack, cast
 
 from waypost._lifecycle.hook import hooks_in
-from waypost._lifecycle.measured_apps import is_callable_with
-from waypost._lifecycle.measured_wsgi import MeasuredWsgi
+from waypost._lifecycle.middleware import MeasuredWsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
 from waypost.integrations._servers.other import AppHook, declare
 

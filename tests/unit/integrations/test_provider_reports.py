@@ -17,8 +17,7 @@ from tests.support.provider_reports import ProviderReports, provider_reports
 from tests.support.waiting import poll_until, wait_until
 from waypost._lifecycle import load_meter
 from waypost._lifecycle.load_meter import BATCH_SIZE, LoadMeter
-from waypost._lifecycle.measured_asgi import MeasuredAsgi
-from waypost._lifecycle.measured_wsgi import MeasuredWsgi
+from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, bucket_of
 from waypost.integrations.grpc._call_meter import CallMeter

@@ -11,7 +11,7 @@ from werkzeug.middleware.dispatcher import DispatcherMiddleware
 from werkzeug.middleware.proxy_fix import ProxyFix
 
 from waypost._lifecycle.hook import Hook, hooks_in
-from waypost._lifecycle.measured_wsgi import MeasuredWsgi
+from waypost._lifecycle.middleware import MeasuredWsgi
 
 pytestmark = pytest.mark.slow
 

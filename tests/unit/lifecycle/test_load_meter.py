@@ -11,8 +11,7 @@ import pytest
 
 from tests.support.hooks import hook_with
 from waypost._lifecycle.load_meter import LoadMeter, MeasuredRequest
-from waypost._lifecycle.measured_asgi import MeasuredAsgi
-from waypost._lifecycle.measured_wsgi import MeasuredWsgi
+from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
 
 
 def counts(meter: LoadMeter) -> tuple[int, int, bool]:

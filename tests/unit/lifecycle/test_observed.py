@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.support.waiting import wait_until
-from waypost._lifecycle import channel, observed_worker, replacement
+from waypost._lifecycle import channel, observed
 from waypost._lifecycle.messages import Phase, Report, State
 from waypost._lifecycle.observed import ObservedServer
 from waypost._lifecycle.observer import Link
@@ -68,7 +68,7 @@ async def test_connection_without_the_secret_is_closed(program: Program) -> None
 async def test_other_user_is_refused_despite_the_secret(
     program: Program, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(observed_worker, "foreign_peer", lambda _: os.getppid())
+    monkeypatch.setattr(observed, "foreign_peer", lambda _: os.getppid())
 
     assert await asyncio.to_thread(next, program.connect(8000).polls(), None) is None
     assert program.server.listening is None
@@ -77,7 +77,7 @@ async def test_other_user_is_refused_despite_the_secret(
 async def test_worker_of_another_user_cannot_choose_the_registry(
     program: Program, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(observed_worker, "foreign_peer", lambda _: os.getpid())
+    monkeypatch.setattr(observed, "foreign_peer", lambda _: os.getpid())
     await program.add(8000, registry="@/root/token", version="2")
 
     assert program.server.settings.options == {"version": "2"}
@@ -96,8 +96,8 @@ async def test_helper_does_not_replace_a_server_that_starts_or_restarts(program:
 async def test_server_is_unable_during_a_crash_loop(
     program: Program, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replacement, "REPLACEMENT_S", 0)
-    monkeypatch.setattr(observed_worker, "SETTLE_S", 1000)
+    monkeypatch.setattr(observed, "REPLACEMENT_S", 0)
+    monkeypatch.setattr(observed, "SETTLE_S", 1000)
     await program.remove(await program.add(8000))
     await wait_until(lambda: program.server.why_unable, "the server is unable")
     worker = await program.add(8000)
@@ -117,7 +117,7 @@ async def test_silent_worker_is_frozen_unless_it_computes(
 ) -> None:
     await program.add(8000)
     for time in cpu_times:
-        monkeypatch.setattr(observed_worker, "cpu_time", lambda _, time=time: time)
+        monkeypatch.setattr(observed, "cpu_time", lambda _, time=time: time)
         program.server.workers[0].check(2.5)
     assert program.server.is_frozen == is_frozen
 

@@ -14,7 +14,7 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_port
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
-from waypost._lifecycle import lifecycle, ownership, ready_port
+from waypost._lifecycle import election, lifecycle, ready_port
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.workers import SoleWorker
 from waypost._protocol.access.identities import Grants
@@ -153,8 +153,8 @@ async def test_replaced_worker_stays_ready_after_a_rejection_and_in_an_outage(
 ) -> None:
     workers = SoleWorker()
     workers.is_shared = True
-    monkeypatch.setattr(ownership, "join_workers", lambda *_, **__: workers)
-    monkeypatch.setattr(ownership, "supervisor_id", lambda: 1)
+    monkeypatch.setattr(election, "join_workers", lambda *_, **__: workers)
+    monkeypatch.setattr(election, "supervisor_id", lambda: 1)
     async with running_server() as node:
         async with hooked_server(address := node.native_address, version="2") as server:
             await wait_until(server.is_ready, "the server is ready")
@@ -174,7 +174,7 @@ async def test_replica_that_stops_during_a_handover_deregisters(
     """Ray Serve 2.61 stops the replicas of a deleted application within milliseconds."""
     workers, others_serve = SoleWorker(), iter([True, False, False])
     monkeypatch.setattr(workers, "others_serve", lambda: next(others_serve))
-    monkeypatch.setattr(ownership, "join_workers", lambda *_, **__: workers)
+    monkeypatch.setattr(election, "join_workers", lambda *_, **__: workers)
     async with running_server() as node:
         async with hooked_server(node.native_address, grace=10) as first:
             await wait_until(first.is_ready, "the first replica is ready")

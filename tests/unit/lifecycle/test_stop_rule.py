@@ -4,7 +4,7 @@ from math import inf
 
 import pytest
 
-from waypost._lifecycle.drain import unfinished
+from waypost._lifecycle.lifecycle import unfinished
 from waypost._lifecycle.messages import InFlight
 
 

@@ -22,8 +22,7 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.client_log import log_events
 from waypost._cli.options import is_json_chosen
-from waypost._lifecycle.drain import RESPONSE_TIMEOUT_S
-from waypost._lifecycle.lifecycle import Lifecycle
+from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Lifecycle
 from waypost._lifecycle.server import Events, Server, announcement
 from waypost._lifecycle.settings import LOOK_S, WARN_S, InstanceSettings
 from waypost._lifecycle.sockets import Listening

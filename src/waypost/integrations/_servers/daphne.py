@@ -3,7 +3,7 @@
 from contextlib import closing
 from typing import Any
 
-from waypost._lifecycle.measured_asgi import MeasuredAsgi
+from waypost._lifecycle.middleware import MeasuredAsgi
 from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import ObservedRun, announced, wrap
 

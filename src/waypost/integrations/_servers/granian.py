@@ -18,8 +18,7 @@ from typing import Any, Final
 
 from waypost._lifecycle.connections import is_closed
 from waypost._lifecycle.lifespan import follow_lifespan
-from waypost._lifecycle.measured_asgi import MeasuredAsgi
-from waypost._lifecycle.measured_wsgi import MeasuredWsgi
+from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
 from waypost._lifecycle.observer import CallSoon
 from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import (

@@ -19,9 +19,8 @@ from typing import Any, Final
 from waypost._lifecycle.channel import parent_owners
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.observer import Observer, stop_signal
-from waypost._lifecycle.processes import descendants
 from waypost._lifecycle.settings import WARN_S, given, hook_key, read_variables
-from waypost._lifecycle.sockets import Listening, listeners_of, own_listener
+from waypost._lifecycle.sockets import Listening, descendants, listeners_of, own_listener
 from waypost._os.forks import running_uwsgi
 from waypost._os.threads import Flag, start_thread
 from waypost.integrations._options import HookOptions, effective_options

@@ -12,16 +12,14 @@ from typing import Any, Final
 from sanic import HTTPResponse
 
 from waypost._lifecycle.hook import Hook
-from waypost._lifecycle.load_meter import MeasuredRequest
+from waypost._lifecycle.load_meter import MeasuredRequest, kind_of, measure_close
 from waypost._lifecycle.observer import Observer
-from waypost._lifecycle.request_kinds import kind_of
 from waypost._lifecycle.sockets import Listening
 from waypost._lifecycle.target_check import (
     DISCARDED_BYTES_MAX,
     rejected_target,
     rejection_response,
 )
-from waypost._lifecycle.websocket_close import measure_close
 from waypost._protocol.calls.call_target import MISDIRECTED, TARGET_HEADER
 from waypost._protocol.reports.statuses import EXCEPTION, status_of_http
 from waypost.integrations._servers.hooking import (

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from waypost._lifecycle.measured_asgi import MeasuredAsgi
+from waypost._lifecycle.middleware import MeasuredAsgi
 from waypost._lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
 

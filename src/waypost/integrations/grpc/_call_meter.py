@@ -16,8 +16,7 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 
-from waypost._lifecycle.load_meter import LoadMeter, MeasuredRequest
-from waypost._lifecycle.request_kinds import PROBE_METHODS
+from waypost._lifecycle.load_meter import PROBE_METHODS, LoadMeter, MeasuredRequest
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import EXCEPTION
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE

@@ -25,9 +25,7 @@ from waypost._client.settings.variables import VERSION_VARIABLE
 from waypost._lifecycle.channel import parent_owners
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
-from waypost._lifecycle.measured_apps import is_callable_with
-from waypost._lifecycle.measured_asgi import MeasuredAsgi
-from waypost._lifecycle.measured_wsgi import MeasuredWsgi
+from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi, is_callable_with
 from waypost._lifecycle.observer import stop_signal as worker_stop_signal
 from waypost._lifecycle.settings import InstanceSettings, hook_key, read_variables
 from waypost._lifecycle.sockets import Listening
@@ -116,7 +114,7 @@ def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
 
 def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
     """Make the master own the instances, and drain them before it stops."""
-    from waypost._lifecycle.owner import Owner
+    from waypost._lifecycle.election import Owner
     from waypost._lifecycle.workers import SoleWorker
 
     # ``SoleWorker`` means that no other process competes for the ownership of the instance.
