@@ -21,10 +21,7 @@ from waypost._server.cluster.engine_factory import (
     create_engine,
 )
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.cluster.peer_nodes import Cluster
-from waypost._server.cluster.startup_identity import (
-    own_hello,
-)
+from waypost._server.cluster.peer_nodes import Cluster, own_hello
 from waypost._server.engine.etcd.on_demand import EtcdOnDemand
 from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.member_engine import MemberEngine

@@ -16,9 +16,9 @@ from typing import Final
 import msgspec
 
 from waypost._consensus.core.epoch import Peer
+from waypost._server.cluster.engine_factory import ALONE, ETCD
 from waypost._server.cluster.leadership import (
     ELECTION_S,
-    ETCD,
     NO_NODE,
     Leadership,
     poll_until,
@@ -42,7 +42,6 @@ The value allows two syncs of 2 s, and must be below ``CHANGE_S``.
 """
 CHANGE_AGAIN_S: Final = 0.05
 """How often a refused change is proposed again. The delay is short compared with a slow sync."""
-SOLO_ENGINE: Final = "local"
 CLUSTER_ENGINE: Final = "raft"
 """The engine that replaces ``local`` when a second node joins."""
 PREFLIGHT_S: Final = 12.0
@@ -89,7 +88,7 @@ class EpochChanges:
         ``settings`` are the engine's settings. None keeps those of the current epoch.
         """
         current = self._engine.member_status.epoch
-        if engine == SOLO_ENGINE and len(members) > 1:
+        if engine == ALONE and len(members) > 1:
             engine = CLUSTER_ENGINE
 
         # Refresh this node's entry in the member list. If the node was started as a single-node

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._consensus.core.epoch import Peer
+from waypost._server.cluster.engine_factory import ETCD
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peers import Peers
 from waypost.errors import Unavailable
@@ -37,7 +38,6 @@ POLL_S: Final = 0.005
 
 Membership changes are rare, so a short interval costs little CPU time overall.
 """
-ETCD: Final = "etcd"
 NO_NODE: Final = 0
 """The id that no node has. The engine reports it as the leader if no leader is known."""
 _UNKNOWN_INDEX: Final = -1

@@ -23,6 +23,7 @@ from waypost._consensus.core.epoch import Peer
 from waypost._protocol.native import admin_wire, wire
 from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
 from waypost._server.cluster.cluster_status import AWAY_NS, ClusterStatus, peer_of
+from waypost._server.cluster.engine_factory import ALONE, ETCD
 from waypost._server.cluster.epoch_changes import (
     CHANGE_S,
     PREFLIGHT_S,
@@ -32,7 +33,6 @@ from waypost._server.cluster.epoch_changes import (
 )
 from waypost._server.cluster.leadership import (
     ELECTION_S,
-    ETCD,
     LEADERLESS_S,
     NO_NODE,
     Leadership,
@@ -59,7 +59,7 @@ CAUGHT_UP_NS: Final = 1_000_000_000
 
 A voting member that is far behind could delay commits.
 """
-ENGINES: Final = ("local", "raft", "paxos", ETCD)
+ENGINES: Final = (ALONE, "raft", "paxos", ETCD)
 KNOWN_SETTINGS: Final = ("endpoints", "prefix", ANYWAY)
 """The etcd settings that are allowed in a request to change the engine.
 

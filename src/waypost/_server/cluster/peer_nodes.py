@@ -8,6 +8,7 @@ is the id of the peer that sent a message.
 
 import asyncio
 import logging
+import secrets
 from collections.abc import Callable, Coroutine, Iterable
 
 import msgspec
@@ -23,6 +24,7 @@ from waypost._server.cluster.cluster_status import ClusterStatus
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
+from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_calls import (
     RENEW,
     RESPONSE_TIMEOUT_S,
@@ -34,6 +36,7 @@ from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.engine.etcd.on_demand import EtcdOnDemand
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
+from waypost._server.registry.cluster_version import own_build
 from waypost._server.registry.node import Node
 from waypost._server.registry.peer_interfaces import Channel, Receiver
 from waypost._server.runtime.tasks import cancel_all
@@ -420,3 +423,20 @@ class _Channel:
 
     def broadcast(self, body: bytes) -> None:
         self._cluster.broadcast(self._method, body)
+
+
+def own_hello(
+    config: NodeConfig, node: Node, cluster: str, nid: int, *, has_disk: bool
+) -> PeerHello:
+    """Build the message with which a node identifies itself to its peers."""
+    return PeerHello(
+        version=PEER_VERSION,
+        cluster=cluster,
+        lineage=int(node.cluster, 16),
+        nid=nid,
+        name=config.name,
+        nonce=secrets.randbits(63),
+        address=config.address,
+        build=own_build(),
+        has_disk=has_disk,
+    )

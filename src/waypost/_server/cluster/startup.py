@@ -39,12 +39,11 @@ from waypost._server.cluster.engine_factory import (
 )
 from waypost._server.cluster.node_config import NodeConfig, validate_config
 from waypost._server.cluster.peer_health import missing_members
-from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.cluster.peer_nodes import Cluster, own_hello
 from waypost._server.cluster.second_registry import ClaimGuard, is_implicit
 from waypost._server.cluster.startup_identity import (
     compare_options,
     establish_identity,
-    own_hello,
     update_identity,
 )
 from waypost._server.cluster.watched_disk import WatchedDisk

@@ -26,9 +26,6 @@ from waypost._server.cluster.directory_identity import (
 from waypost._server.cluster.engine_factory import ALONE, single_node_epoch
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.second_registry import claimed_error
-from waypost._server.registry.cluster_version import own_build
-from waypost._server.registry.node import Node
-from waypost._server.transport.peer_frames import PEER_VERSION, PeerHello
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid
 
@@ -165,20 +162,3 @@ def update_identity(disk: Disk, identity: DirectoryIdentity, boot: Boot, fingerp
     except OSError as error:
         if error.errno not in NO_ROOM:
             raise
-
-
-def own_hello(
-    config: NodeConfig, node: Node, cluster: str, nid: int, *, has_disk: bool
-) -> PeerHello:
-    """Build the message with which a node identifies itself to its peers."""
-    return PeerHello(
-        version=PEER_VERSION,
-        cluster=cluster,
-        lineage=int(node.cluster, 16),
-        nid=nid,
-        name=config.name,
-        nonce=secrets.randbits(63),
-        address=config.address,
-        build=own_build(),
-        has_disk=has_disk,
-    )

@@ -29,7 +29,7 @@ from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_runner import MemberRunner
 from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
-from waypost._server.engine.status_reports import RECOVERING, engine_status
+from waypost._server.engine.status_reports import RECOVERING
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
@@ -47,6 +47,9 @@ RESERVE_MARGIN_BYTES: Final = 64 << 10
 
 The margin holds the headers of an entry, and the votes and commit records that may follow it.
 """
+
+_ROLE_WITHOUT_LEADER: Final = "member"
+"""The role that every node reports when the log is stored in etcd, where there is no leader."""
 
 
 class MemberEngine:
@@ -148,13 +151,28 @@ class MemberEngine:
         return new_status
 
     def _status_of(self, status: MemberStatus, external: ExternalLog | None) -> EngineStatus:
-        return engine_status(
-            status,
-            external,
-            self._health,
-            me=self._me,
-            name=self._name,
-            has_disk=self._storage is not None,
+        health = self._health
+        epoch = status.epoch
+        known_nodes = {**epoch.sources, **epoch.members, self._me: Peer(self._name, "")}
+        leader = known_nodes.get(status.leader) if external is None else None
+
+        members = epoch.members if external is None else external.members
+        addresses = {peer.name: peer.address for peer in members.values()}
+        member_names = tuple(sorted(addresses))
+
+        is_writable = health.is_writable and (external is None or external.is_writable)
+        return EngineStatus(
+            engine=epoch.engine,
+            role=status.role if external is None else _ROLE_WITHOUT_LEADER,
+            leader=leader.name if leader else "",
+            epoch=epoch.number,
+            durable=self._storage is not None or external is not None,
+            writable=is_writable and health.failure is None,
+            members=member_names,
+            addresses=tuple(addresses[member] for member in member_names if addresses[member]),
+            released=status.released,
+            is_disk_full=not health.is_writable,
+            running=frozenset() if external is None else external.running,
         )
 
     @property
