@@ -7,11 +7,14 @@ sends no alert for a refused certificate, and loses a response after a half-clos
 The context must forbid renegotiation, as TLS 1.3 does, so that no write has to wait for a read.
 The protocol's ``eof_received`` is called only after the peer's ``close_notify``, which is the TLS
 message that marks the regular end of its output.
+
+Recognizes the first bytes of a TLS connection.
 """
 
 import _ssl
 import asyncio
 import os
+import re
 import ssl
 import threading
 from collections.abc import Generator, Sequence
@@ -20,6 +23,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from waypost._user_files import read_user_file
+
+_TLS_HELLO: Final = re.compile(
+    rb"\x16\x03[\x00-\x03][\x00-\x40].\x01\x00..\x03[\x00-\x03]", re.DOTALL
+)
+"""The start of a record with a ClientHello (RFC 8446, sections 4.1.2 and 5.1).
+
+The first byte alone proves nothing, because a message of MongoDB begins with its length.
+"""
+_SOME_HELLO: Final = b"\x16\x03\x01\x01\x00\x01\x00\x00\xfc\x03\x03"
+"""A match of that pattern, which completes bytes that are too few for it."""
 
 _RECORD_BYTES: Final = 16 << 10
 """The maximum payload of a TLS record (RFC 8446, section 5.1), and therefore of one read."""
@@ -34,6 +47,17 @@ KEY_EXCHANGE: Final = "prime256v1"
 """The curve P-256. In OpenSSL 3.0, X25519 can take 5 times as long, and P-384 much longer."""
 TCP_TRANSPORT: Final = "tcp_transport"
 """The name for ``get_extra_info`` of the transport below TLS."""
+
+
+def is_tls_hello(received: bytes) -> bool:
+    return _TLS_HELLO.match(received) is not None
+
+
+def may_become_tls_hello(received: bytes) -> bool:
+    """Return True if the bytes are the start of a hello, but too few to prove that."""
+    missing = _SOME_HELLO[len(received) :]
+    return bool(missing) and is_tls_hello(received + missing)
+
 
 if TYPE_CHECKING:
     StandardContext = ssl.SSLContext

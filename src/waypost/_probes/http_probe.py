@@ -14,7 +14,7 @@ from urllib.parse import SplitResult, quote, unquote_to_bytes, urldefrag, urljoi
 
 from msgspec import structs
 
-from waypost._net.http.h1_responses import ResponseReader
+from waypost._net.http.h1_parsers import ResponseReader
 from waypost._net.http.stream import Response
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.calls.call_target import PROBE_HEADER

@@ -14,8 +14,7 @@ from tests.support.proxy_pair import ProxyPair, proxy_pair, receive
 from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.admin import request_configuration
-from waypost._net.tls import TlsTransport
-from waypost._net.tls_hello import is_tls_hello
+from waypost._net.tls import TlsTransport, is_tls_hello
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.access.mutual_tls import HTTP1
 from waypost._protocol.calls.call_settings import CallSettings

@@ -23,7 +23,7 @@ from waypost._client.settings.options import CONNECT_TIMEOUT_S
 from waypost._compat.consul.errors import error_response
 from waypost._net.host_names import server_names
 from waypost._net.http.h1_codec import Http1Response, encode_request
-from waypost._net.http.h1_responses import ResponseReader
+from waypost._net.http.h1_parsers import ResponseReader
 from waypost._net.http.stream import Request as RequestHead
 from waypost._net.http.stream import index_of, without
 from waypost._net.ip import is_loopback

@@ -18,7 +18,7 @@ import msgspec
 
 from waypost._compat.sync.backend import TIMEOUT_S
 from waypost._net.host_names import lookup_allowance_s
-from waypost._net.http.h1_responses import ResponseReader
+from waypost._net.http.h1_parsers import ResponseReader
 from waypost.errors import Unavailable
 
 AHEAD_MAX: Final = 100

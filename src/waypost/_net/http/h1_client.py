@@ -13,7 +13,7 @@ from time import monotonic
 
 from waypost._net.connection import BatchedConnection, Connections
 from waypost._net.http.h1_codec import Framing, Http1Response, encode_chunk, encode_request
-from waypost._net.http.h1_responses import ResponseReader
+from waypost._net.http.h1_parsers import ResponseReader
 from waypost._net.http.stream import (
     CLOSED,
     ClientStream,

@@ -22,7 +22,7 @@ from waypost._net.http.h1_codec import (
     encode_response,
     has_no_body,
 )
-from waypost._net.http.h1_requests import RequestReader
+from waypost._net.http.h1_parsers import RequestReader
 from waypost._net.http.stream import (
     CLOSED,
     Part,

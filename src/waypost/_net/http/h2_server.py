@@ -10,8 +10,12 @@ import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
 
 from waypost._net.connection import Connections
-from waypost._net.http.h2_connection import STREAMS_MAX, STREAMS_WITHIN_BUDGET, Http2Connection
-from waypost._net.http.h2_stream import Http2Stream
+from waypost._net.http.h2_connection import (
+    STREAMS_MAX,
+    STREAMS_WITHIN_BUDGET,
+    Http2Connection,
+    Http2Stream,
+)
 from waypost._net.http.stream import (
     CLOSED,
     Header,

@@ -34,8 +34,7 @@ from typing import Any, Final, Literal
 
 from waypost._net.http.stream import HTTP2_SETTINGS
 from waypost._net.reusable_tls import ReusableTls
-from waypost._net.tls import TlsTransport
-from waypost._net.tls_hello import is_tls_hello, may_become_tls_hello
+from waypost._net.tls import TlsTransport, is_tls_hello, may_become_tls_hello
 from waypost._net.tunnel import Tunnel, TunnelEnd
 from waypost._protocol.access import mutual_tls
 from waypost._protocol.access.mutual_tls import SILENCE_S

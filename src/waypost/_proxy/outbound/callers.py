@@ -12,7 +12,7 @@ from waypost._net.connection import Connection
 from waypost._net.http import connect, grpc
 from waypost._net.http.h1_server import HEAD_S_MAX, Http1Server
 from waypost._net.http.stream import HTTP2_PREFACE, ServerStream
-from waypost._net.tls_hello import is_tls_hello, may_become_tls_hello
+from waypost._net.tls import is_tls_hello, may_become_tls_hello
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._proxy.errors import ProxyError, bad_request
 from waypost._proxy.forward import Forwarder

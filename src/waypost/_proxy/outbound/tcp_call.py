@@ -24,7 +24,7 @@ from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall
 from waypost._net.http.stream import HTTP2_PREFACE, HTTP2_SETTINGS
-from waypost._net.tls_hello import is_tls_hello
+from waypost._net.tls import is_tls_hello
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.calls.destinations import tcp_destination_of
 from waypost._protocol.reports.traffic import PATIENCE_S

@@ -18,8 +18,7 @@ from tests.support.http_messages import (
 )
 from tests.support.streams import Parts, request_head, response_head
 from waypost._net.http.h1_codec import encode_chunk, encode_request, encode_response
-from waypost._net.http.h1_requests import RequestReader
-from waypost._net.http.h1_responses import ResponseReader
+from waypost._net.http.h1_parsers import RequestReader, ResponseReader
 from waypost._net.http.stream import FIELDS_MAX, HEAD_BYTES_MAX, Part
 
 in_any_split = pytest.mark.parametrize("size", [1, 7, 1 << 16])

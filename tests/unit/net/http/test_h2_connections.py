@@ -20,9 +20,8 @@ from waypost._net.http.h2_client import (
     PROBE_TIMEOUT_S,
     Http2Client,
 )
-from waypost._net.http.h2_connection import STREAMS_WITHIN_BUDGET
+from waypost._net.http.h2_connection import STREAMS_WITHIN_BUDGET, WINDOW_BYTES
 from waypost._net.http.h2_server import Http2Server
-from waypost._net.http.h2_stream import WINDOW_BYTES
 from waypost._net.http.stream import CLOSED, REFUSED, Part, ServerStream, StreamError
 
 OK = [(b":status", b"200")]
