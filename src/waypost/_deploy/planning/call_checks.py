@@ -8,9 +8,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
 from waypost._deploy.planning.context import DeployContext
-from waypost._deploy.planning.schedule import Waiting
+from waypost._deploy.planning.schedule import Failed, Waiting
 from waypost._deploy.planning.step import Step
-from waypost._deploy.planning.trials import Failed
 from waypost._protocol.native.diagnostics import RecentCalls, VersionCalls
 from waypost._protocol.reports.levels import FAILURES_MIN, SAMPLE_MIN
 from waypost._protocol.reports.traffic import REPORT_S

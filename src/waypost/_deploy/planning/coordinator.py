@@ -34,8 +34,7 @@ from waypost._deploy.planning.reporting import (
     describe_removal,
     report_intention,
 )
-from waypost._deploy.planning.schedule import Schedule
-from waypost._deploy.planning.trials import Failed
+from waypost._deploy.planning.schedule import Failed, Schedule
 from waypost._deploy.planning.withdrawal import Withdrawal
 from waypost._deploy.units import is_shipped
 from waypost._protocol.native.applications import ApplicationRecord

@@ -37,9 +37,9 @@ from waypost._deploy.planning.reporting import (
     report_step,
     report_unchanged,
 )
-from waypost._deploy.planning.schedule import GATHER, Waiting
+from waypost._deploy.planning.schedule import GATHER, Failed, Waiting
 from waypost._deploy.planning.step import Step
-from waypost._deploy.planning.trials import Failed, TrialWatcher
+from waypost._deploy.planning.trials import TrialWatcher
 from waypost.errors import WaypostError
 
 _POLL_S: Final = 0.5

@@ -23,6 +23,20 @@ Waiting: TypeAlias = Generator[Literal["gather"] | None, None, _T]
 """A procedure that yields whenever it has to wait, and then returns a result."""
 
 
+class Failed(Exception):
+    """A new version has failed, and must be withdrawn.
+
+    ``result`` is "rejected" if the registry has rejected the version, and otherwise "failed".
+    ``machine`` is the one whose log explains the failure, or "" if there is none.
+    """
+
+    def __init__(self, result: str, why: str, version: str, machine: str = "") -> None:
+        self.result = result
+        self.why = why
+        self.version = version
+        self.machine = machine
+
+
 class Schedule:
     """Performs the steps of a plan. ``pause`` sleeps between two turns.
 

@@ -13,7 +13,7 @@ from typing import Final
 from waypost._deploy.messages import BOOT_S, STEADY_S, Trial, Verdict
 from waypost._deploy.planning.context import DeployContext
 from waypost._deploy.planning.reporting import describe_run
-from waypost._deploy.planning.schedule import Waiting
+from waypost._deploy.planning.schedule import Failed, Waiting
 from waypost._deploy.planning.step import Step
 from waypost._protocol.reports.traffic import REPORT_S
 
@@ -21,20 +21,6 @@ _LAST_REPORTS_S: Final = REPORT_S + 1
 """The time in which the last reports on a stopped version arrive, with a second for the network."""
 _WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
 """The states of a verdict, other than "rejected", from the least to the most favorable."""
-
-
-class Failed(Exception):
-    """A new version has failed, and must be withdrawn.
-
-    ``result`` is "rejected" if the registry has rejected the version, and otherwise "failed".
-    ``machine`` is the one whose log explains the failure, or "" if there is none.
-    """
-
-    def __init__(self, result: str, why: str, version: str, machine: str = "") -> None:
-        self.result = result
-        self.why = why
-        self.version = version
-        self.machine = machine
 
 
 class TrialWatcher:

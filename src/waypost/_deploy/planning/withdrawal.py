@@ -14,9 +14,8 @@ from typing import Final
 from waypost._deploy.planning.context import DeployContext
 from waypost._deploy.planning.release import Releaser
 from waypost._deploy.planning.reporting import describe_withdrawal, report_step
-from waypost._deploy.planning.schedule import Schedule
+from waypost._deploy.planning.schedule import Failed, Schedule
 from waypost._deploy.planning.step import Step
-from waypost._deploy.planning.trials import Failed
 from waypost.errors import WaypostError
 
 _READ_ONLY: Final = re.compile(r"read-only file ?system|\bEROFS\b", re.IGNORECASE)
