@@ -14,7 +14,7 @@ from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
 from waypost._lifecycle.middleware import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
-from waypost.integrations._servers.other import AppHook, declare
+from waypost.integrations._servers.declared import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
 

@@ -13,7 +13,7 @@ from typing import Any, TypeVar, Unpack, cast
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.middleware import MeasuredWsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
-from waypost.integrations._servers.other import AppHook, declare
+from waypost.integrations._servers.declared import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
 

@@ -136,7 +136,7 @@ def test_renamed_attribute_warns_once(
 def test_changed_grpc_server_is_not_measured(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from waypost.integrations.grpc._call_meter import measure_servicers
+    from waypost.integrations.grpc._server_hook import measure_servicers
 
     monkeypatch.setattr("waypost.integrations._library_changes._warned", {})
 

@@ -20,7 +20,7 @@ from waypost._lifecycle.load_meter import BATCH_SIZE, LoadMeter
 from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, bucket_of
-from waypost.integrations.grpc._call_meter import CallMeter
+from waypost.integrations.grpc._server_hook import CallMeter
 
 pytestmark = pytest.mark.slow
 

@@ -25,8 +25,7 @@ from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import Destination, destination_of
-from waypost.integrations._urllib.reporting_response import ReportingResponse
-from waypost.integrations._urllib.responses import begin_response
+from waypost.integrations._urllib.responses import ReportingResponse, begin_response
 
 UrllibOpen = Callable[[Any, bool], Any]
 """A function ``(request, uses_tls)`` that has urllib send a request, and returns the response.

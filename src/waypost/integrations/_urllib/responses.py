@@ -1,6 +1,49 @@
-"""Ends an attempt's time limit once ``http.client`` has read the response headers."""
+"""Ends an attempt's time limit once ``http.client`` has read the response headers.
 
+An ``http.client`` response that reports the reads of its body to the load balancer.
+"""
+
+from http.client import HTTPResponse
 from typing import Any
+
+from waypost._calls.open_body import OpenBody
+
+
+def _reporting_read(name: str) -> Any:
+    """Return the read method ``name`` of a response, which also reports to its ``OpenBody``."""
+
+    def read(self: "ReportingResponse", *arguments: Any, **options: Any) -> Any:
+        method = getattr(super(ReportingResponse, self), name)
+        body = self.open_body
+        if body is None:
+            return method(*arguments, **options)
+
+        self.open_body = None  # These methods call each other, and a wait must count only once.
+        try:
+            part = body.read(method, *arguments, **options)
+        finally:
+            self.open_body = body
+
+        if self.isclosed():
+            body.close()
+        return part
+
+    return read
+
+
+class ReportingResponse(HTTPResponse):
+    """A response that tells the balancer how long its body takes, and whether the body breaks."""
+
+    open_body: OpenBody | None = None
+    read = _reporting_read("read")
+    read1 = _reporting_read("read1")
+    readinto = _reporting_read("readinto")
+    readline = _reporting_read("readline")
+
+    def close(self) -> None:
+        if self.open_body is not None:
+            self.open_body.close()
+        super().close()
 
 
 def begin_response(

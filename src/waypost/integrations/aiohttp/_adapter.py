@@ -3,19 +3,48 @@
 A request to a service is a *call*. It makes one or more *attempts*, each at one instance. The
 middleware attaches an ``Attempt`` to the request, and the ``Connector`` then connects to that
 attempt's instance instead of the host in the URL.
+
+Keeps aiohttp from repeating a balanced call that has lost its connection.
+
+After a connection error, aiohttp repeats an idempotent request by running the middlewares again. A
+balanced call has already made its own retries, so that would exceed ``max_attempts``, or send a
+used-up generator as an empty body. The middleware therefore remembers the error with
+``prevent_repeat``, and ``raise_if_repeat`` raises it again when the repetition arrives.
+
+A repetition is a new request object. It is recognized by its ``call_identity``, an object that
+aiohttp shares among all requests of one call such as ``session.get``.
+
+Reads, adjusts and follows the aiohttp responses of instances.
+
+An *attempt* is one request to one instance. It lasts until its response body ends, and an
+``OpenBody`` reports that end to the balancer.
+
+Passes the frames on an aiohttp connection to an ``OpenWebSocket``, which follows its outcome.
+
+A ``SocketProxy`` stands in for one of aiohttp's objects, its ``_target``. The subclasses here also
+show the bytes in each direction to ``_socket``, which is the ``OpenWebSocket``.
 """
 
 import asyncio
 import copy
+import sys
 from collections.abc import Awaitable
 from contextlib import suppress
-from functools import partial
+from contextvars import ContextVar
+from functools import cache, partial
 from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import aiohttp
-from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse, hdrs
+from aiohttp import (
+    ClientConnectionError,
+    ClientHandlerType,
+    ClientMiddlewareType,
+    ClientRequest,
+    ClientResponse,
+    hdrs,
+)
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
@@ -25,7 +54,7 @@ from waypost._calls.balancer import (
     router_of,
 )
 from waypost._calls.call import AsyncCall
-from waypost._calls.open_body import OpenBody, is_websocket
+from waypost._calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_websocket
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
@@ -34,9 +63,7 @@ from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.aiohttp._connections import Attempt, Connector
-from waypost.integrations.aiohttp._repeats import last_failure, prevent_repeat, raise_if_repeat
-from waypost.integrations.aiohttp._responses import end_attempt, read_ahead, set_location
-from waypost.integrations.aiohttp._websockets import follow_websocket
+from waypost.integrations.aiohttp._internals import call_identity, total_timeout
 
 _UNSENT_ERRORS: Final = (
     aiohttp.ClientConnectorError,
@@ -44,6 +71,136 @@ _UNSENT_ERRORS: Final = (
     aiohttp.ServerFingerprintMismatch,
 )
 _WHOLE_BODIES: Final = (bytes, aiohttp.BytesPayload)
+
+
+class Failure(NamedTuple):
+    request: ClientRequest
+    error: Exception
+
+
+last_failure: Final = ContextVar[Failure | None]("failed", default=None)
+"""The task's last request and its connection error, until the task's next request to a service."""
+
+
+def prevent_repeat(request: ClientRequest, error: Exception) -> None:
+    """Remember a request's connection error, which the caller must then raise."""
+    if call_identity(request) is None:
+        # A repetition could not be recognized. Prevent it by raising the base class of the
+        # connection errors, after which aiohttp does not repeat a request.
+        raise ClientConnectionError(str(error)) from error
+    last_failure.set(Failure(request, error))
+
+
+def raise_if_repeat(request: ClientRequest, failure: Failure) -> None:
+    """Forget the last failure, and raise its error if ``request`` is aiohttp's repetition."""
+    last_failure.set(None)
+    is_new_object = request is not failure.request
+    if is_new_object and call_identity(request) is call_identity(failure.request):
+        raise failure.error
+
+
+def end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
+    """End an attempt whose response has released its connection."""
+    error = content.exception()
+    if content.is_eof():
+        body.complete()  # The whole duration counts as the response time.
+        return
+
+    # aiohttp sets a plain ClientConnectionError when the caller closes the response. Any other
+    # error means that the body broke.
+    if error is not None and type(error) is not aiohttp.ClientConnectionError:
+        body.fail(error)
+        return
+
+    # The caller has closed the response early. The exception that it is handling tells why.
+    cause = sys.exception()
+    if not isinstance(cause, asyncio.CancelledError | TimeoutError):
+        body.close()  # It needs no more of the body.
+    elif isinstance(cause, TimeoutError) or not content.total_bytes:
+        body.fail(asyncio.CancelledError())  # It has given up waiting.
+    else:
+        body.complete()  # It may merely have stopped a stream that was still flowing.
+
+
+def set_location(response: Any, location: str) -> None:
+    """Replace the ``Location`` header, although aiohttp makes a response's headers read-only."""
+    read_only = response.headers.__class__
+    headers = response.headers.copy()
+    headers["Location"] = location
+    response.__class__ = _with_writable_headers(response.__class__)
+    response.headers = read_only(headers)
+
+
+@cache
+def _with_writable_headers(kind: type) -> type:
+    """Return a subclass of a response class in which ``headers`` is an ordinary attribute."""
+    return type(kind.__name__, (kind,), {"headers": None})
+
+
+async def read_ahead(response: ClientResponse) -> None:
+    """Wait for the complete response body, if the body fits in the read buffer.
+
+    This detects a truncated response while the request can still be retried.
+    """
+    body = response.content
+    length = response.content_length
+    buffer_bytes, _ = body.get_read_buffer_limits()
+    if length is None or length > buffer_bytes or "Content-Encoding" in response.headers:
+        return
+    timeout = total_timeout(response)
+    if timeout is None:
+        return
+
+    try:
+        error = body.exception()
+        if error is not None:
+            raise error
+        with timeout:  # Unlike read(), wait_eof() ignores the session's total timeout.
+            await body.wait_eof()
+    except BaseException:
+        response.close()
+        raise
+
+
+class _Transport(SocketProxy):
+    def write(self, data: bytes) -> None:
+        self._socket.note_sent(data)
+        self._target.write(data)
+
+    def close(self) -> None:
+        self._socket.note_closed()
+        self._target.close()
+
+    def abort(self) -> None:
+        self._socket.note_closed()
+        self._target.abort()
+
+
+class _Parser(SocketProxy):
+    def feed_data(self, data: bytes) -> Any:
+        self._socket.note_received(data)
+        return self._target.feed_data(data)
+
+    def feed_eof(self) -> None:
+        self._socket.note_lost()
+        self._target.feed_eof()
+
+
+def follow_websocket(connection: Any, body: OpenBody) -> None:
+    """Follow a connection that ``ws_connect`` is about to turn into a WebSocket."""
+    protocol = connection.protocol
+    socket = OpenWebSocket(body)
+    connection.add_callback(socket.note_closed)
+    if protocol.transport is None:  # aiohttp fails the call.
+        socket.note_lost()
+        return
+
+    def set_parser(parser: Any, *more: Any, **named: Any) -> None:
+        del protocol.set_parser  # Remove this override, so that the next line calls the real one.
+        protocol.set_parser(_Parser(parser, socket), *more, **named)
+
+    protocol.set_parser = set_parser
+    protocol.transport = _Transport(protocol.transport, socket)
 
 
 def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:

@@ -30,7 +30,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         TypeError: An option is unknown.
     """
     # Import the server's modules lazily, because most users of this package are clients.
-    from waypost.integrations._servers.other import declare
+    from waypost.integrations._servers.declared import declare
     from waypost.integrations.aiohttp._server_patch import measure
 
     conceal_registry(options)

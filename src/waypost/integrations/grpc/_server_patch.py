@@ -46,7 +46,7 @@ def _starting(server: Any, *, is_async: bool) -> Generator[None]:
         yield
         return
 
-    from waypost.integrations.grpc._server_setup import add_hook, address_of
+    from waypost.integrations.grpc._server_hook import add_hook, address_of
 
     observed = ObservedRun("grpcio", server, partial(add_hook, is_async=is_async))
     server._waypost_observed = observed

@@ -20,10 +20,9 @@ from waypost._balance.retries import Wait
 from waypost._calls.balancer import Balancer
 from waypost._calls.call import SyncCall
 from waypost._os.safe_logging import never_raises
-from waypost.integrations.grpc._call import GrpcCall
+from waypost.integrations.grpc._call import GrpcCall, StreamOrFuture
 from waypost.integrations.grpc._internals import fails_to_connect, layers_of, replace_inner
-from waypost.integrations.grpc._streams import StreamOrFuture
-from waypost.integrations.grpc._sub_channels import (
+from waypost.integrations.grpc._named_channel import (
     STATE_POLL_S,
     NamedChannel,
     NamedMethod,

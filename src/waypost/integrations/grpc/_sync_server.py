@@ -11,9 +11,13 @@ import grpc
 from waypost._lifecycle.hook import Hook
 from waypost._os import signals
 from waypost.integrations._options import ServeOptions, conceal_registry, effective_options
-from waypost.integrations.grpc._call_meter import CallMeter
-from waypost.integrations.grpc._rejecter import Rejecter
-from waypost.integrations.grpc._server_setup import STOP_GRACE_S, add_hook, observe
+from waypost.integrations.grpc._server_hook import (
+    STOP_GRACE_S,
+    CallMeter,
+    Rejecter,
+    add_hook,
+    observe,
+)
 
 _SIGNAL_POLL_S: Final = 0.1
 """How often to check for a signal, because signals do not interrupt ``wait_for_termination``."""

@@ -26,8 +26,7 @@ from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.calls.http_methods import SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.httpx._connections import InstanceTransport, lookup_limit_s
-from waypost.integrations.httpx._library import HttpxLibrary
-from waypost.integrations.httpx._websockets import AsyncNetworkStream, SyncNetworkStream
+from waypost.integrations.httpx._library import AsyncNetworkStream, HttpxLibrary, SyncNetworkStream
 
 READ_AHEAD_BYTES: Final = 1 << 20
 """The maximum size of a response body that is read eagerly.

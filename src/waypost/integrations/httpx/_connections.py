@@ -6,27 +6,62 @@ with which httpcore, the layer below httpx, opens sockets.
 
 A request must also avoid connections that the server may be about to close. The modules
 ``_idle_connections`` and ``_chunked_responses`` handle the two causes of that.
+
+Keeps httpx requests off connections that have been idle for too long.
+
+A server may close such a connection just as a request is sent (see ``_calls.reuse``). httpcore, the
+layer below httpx, has no option for a single request to avoid old connections. However, it treats
+a readable idle connection as closed, and replaces it. This module makes use of that:
+
+1. After a connection's first response, ``record_response_time`` replaces the ``get_extra_info``
+   method of its stream with an ``_ExtraInfo``.
+2. Before each request, ``InstanceTransport`` sets ``endpoint_to_check``.
+3. httpcore calls ``get_extra_info("is_readable")`` before it reuses a connection. ``_ExtraInfo``
+   answers True if the connection is too old.
+
+Keeps httpx requests off connections that a server closes after a chunked response.
+
+Some servers close the connection just after each streamed response, without announcing it. The next
+request on that connection would be lost. ``_calls.reuse.Reuse`` remembers whether a server does so,
+and then calls the server *distrusted*. This module gives it two kinds of evidence: a connection
+that is closed at the end of a body, and a request that is lost just after a body.
 """
 
 import asyncio
 import socket
+from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
+from math import inf
 from time import monotonic
 from typing import Any, Final
+from weakref import ref
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls import any_loop
 from waypost._calls.call import CONNECT_S, shorter
 from waypost._calls.mutual_tls import MutualTls
-from waypost._calls.reuse import reuse_of
+from waypost._calls.reuse import Reuse, is_too_old, reuse_of
 from waypost._net.host_names import is_ip_address
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.calls.destinations import Destination
-from waypost.integrations.httpx._chunked_responses import ChunkedResponses
-from waypost.integrations.httpx._idle_connections import endpoint_to_check, record_response_time
 from waypost.integrations.httpx._internals import can_make_streams, stream_of, wrap_network_backend
+from waypost.integrations.httpx._library import as_stream_of
 from waypost.model import Instance
+
+endpoint_to_check: Final = ContextVar[TrackedEndpoint | None]("checked", default=None)
+"""The instance that the current request goes to, or None if the request may use old connections.
+
+It is a context variable because httpcore does not pass the request to ``get_extra_info``.
+"""
+
+_BLAME_REUSE_S: Final = 1.0
+"""How soon after a chunked response a lost request is blamed on the reuse of its connection.
+
+httpx does not report which connection failed, so the time is the only evidence. After this time,
+httpx would have noticed that the connection was closed, and would not have reused it.
+"""
 
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
 """The time limit for the current attempt's name lookup, or None for no limit.
@@ -37,6 +72,97 @@ _WITHOUT_BACKEND: Final = (
     "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
 )
 """The consequence that a warning names if the library's network backend cannot be replaced."""
+
+
+def record_response_time(response: Any) -> Any:
+    """Record the time of a response on its connection, and return the response."""
+    try:
+        stream = response.extensions["network_stream"]
+        extra_info = stream.get_extra_info
+        if type(extra_info) is not _ExtraInfo:  # This is the connection's first response.
+            extra_info = _ExtraInfo(extra_info)
+            stream.get_extra_info = extra_info
+        extra_info.responded_s = monotonic()
+    except (KeyError, AttributeError):  # A mocked response has no real stream.
+        pass
+    return response
+
+
+class _ExtraInfo:
+    """A stream's ``get_extra_info``, which reports a connection as readable if it is too old."""
+
+    responded_s = inf
+    """The time of the latest response on the connection."""
+
+    def __init__(self, method: Any) -> None:
+        # Store the bound method as its function and a weak reference to its stream. A reference
+        # cycle would keep the buffers of a closed stream in memory.
+        self._function = method.__func__
+        self._stream = ref(method.__self__)
+
+    def __call__(self, info: str) -> Any:
+        value = self._function(self._stream(), info)
+        if info == "is_readable" and not value:
+            endpoint = endpoint_to_check.get()
+            if endpoint:
+                # The socket is not readable, so the server has not closed the connection yet.
+                return is_too_old(endpoint, self.responded_s, is_open=lambda: True)
+        return value
+
+
+class ChunkedResponses:
+    """Tracks the chunked responses from one instance.
+
+    Attributes:
+        reuse: What is known about whether the server closes its connections after them.
+        last_ended_s: The time at which the latest chunked response ended.
+    """
+
+    def __init__(self, module: Any, reuse: Reuse) -> None:
+        self._body_class = as_stream_of(module, _ChunkedBody)
+        self.reuse = reuse
+        self.last_ended_s = -inf
+
+    def watch(self, response: Any) -> None:
+        """Check the connection of a chunked response when its body ends."""
+        # HTTP/2 does not have this header, and a mocked response has no connection.
+        if "transfer-encoding" in response.headers and "network_stream" in response.extensions:
+            response.stream = self._body_class(self, response)
+
+    def note_lost_request(self, began_s: float) -> None:
+        """Distrust the server if the lost request began just after a chunked response."""
+        if began_s - self.last_ended_s < _BLAME_REUSE_S:
+            self.reuse.note_closed()
+
+
+class _ChunkedBody:
+    """A chunked response body that decides at its end whether its connection may be reused.
+
+    If not, it closes the connection before the pool can give it to another request.
+    """
+
+    def __init__(self, tracker: ChunkedResponses, response: Any) -> None:
+        self._tracker = tracker
+        self._stream = response.stream
+        self._content_type = response.headers.get("content-type", "")
+        self._socket = response.extensions["network_stream"]
+        # After the body, the socket is readable only if the server has closed it.
+        self._is_closed = partial(self._socket.get_extra_info, "is_readable")
+        self.close = getattr(self._stream, "close", None)
+        self.aclose = getattr(self._stream, "aclose", None)
+
+    def __iter__(self) -> Iterator[bytes]:
+        yield from self._stream
+        if not self._tracker.reuse.allows(self._content_type, self._is_closed):
+            self._socket.close()
+        self._tracker.last_ended_s = monotonic()
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        async for chunk in self._stream:
+            yield chunk
+        if not await self._tracker.reuse.allows_async(self._content_type, self._is_closed):
+            await self._socket.aclose()
+        self._tracker.last_ended_s = monotonic()
 
 
 class InstanceTransport:

@@ -15,9 +15,8 @@ from waypost._calls.instance_pools import InstancePools
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.route import Route
 from waypost._protocol.calls.destinations import Destination
-from waypost.integrations.urllib3._call import Urllib3Call
-from waypost.integrations.urllib3._instance_manager import InstanceManager
-from waypost.integrations.urllib3._retry import run_with_retry
+from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
+from waypost.integrations.urllib3._connections import InstanceManager
 
 
 def send_by_name(

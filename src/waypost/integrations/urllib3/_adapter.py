@@ -11,7 +11,7 @@ from urllib3.poolmanager import PoolKey
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
 from waypost.integrations._options import reject_unknown_options
-from waypost.integrations.urllib3._instance_manager import InstanceManager
+from waypost.integrations.urllib3._connections import InstanceManager
 from waypost.integrations.urllib3._pool import NamedPool
 
 

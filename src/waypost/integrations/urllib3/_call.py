@@ -1,12 +1,33 @@
-"""Load-balancing code that the urllib3 and requests integrations share."""
+"""Load-balancing code that the urllib3 and requests integrations share.
 
-from collections.abc import Mapping
+The information that a balanced call and its urllib3 connection exchange.
+
+urllib3 stands between the two, and passes on no extra arguments. The call therefore puts the
+settings of each attempt into ``current_attempt``, where the connection reads them. In the other
+direction, the connection marks the errors after which the request was certainly not sent.
+
+Reports the reads and the end of a streamed urllib3 response to an ``OpenBody``.
+
+A call has already returned when its body is read. The ``OpenBody`` tells the balancer when the body
+ends, and whether it broke. Responses of requests are covered too, because they wrap urllib3's.
+
+Applies the user's own urllib3 ``Retry`` to a call by name, for urllib3 and requests.
+
+The ``Retry`` treats a whole balanced call as one request. Only the result of that call is passed to
+``Retry.increment``, so statuses, methods, backoff and errors mean the same as in a call by address.
+"""
+
+from collections.abc import Callable, Generator, Mapping
+from contextvars import ContextVar
 from math import inf
+from threading import get_ident
 from types import NoneType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
-from urllib3 import Timeout, exceptions
+import msgspec
+from urllib3 import HTTPConnectionPool, HTTPResponse, Retry, Timeout, exceptions
 from urllib3.connection import HTTPConnection
+from urllib3.util.request import set_file_position
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
@@ -16,12 +37,124 @@ from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._protocol.calls.call_target import target_of
-from waypost.integrations.urllib3 import _body
-from waypost.integrations.urllib3._attempt import Attempt, current_attempt, is_unsent, mark_unsent
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
 """The types of request bodies that can be sent again, unlike a file or a generator."""
 _R = TypeVar("_R")
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """The settings for sending a request to one instance."""
+
+    call_id: int = 0
+    """Identifies the call in ``mark_unsent`` and ``is_unsent``."""
+    connect_s: float = inf
+    """The time limit for opening the connection.
+
+    urllib3's connect timeout cannot carry this short limit, because urllib3 also applies that
+    timeout while it sends the request body.
+    """
+    target: str = ""
+    """The value of the header that tells the server which instance the request is meant for."""
+    endpoint_for_age_check: TrackedEndpoint | None = None
+    """The instance that is being called if the call avoids long-idle connections, or else None."""
+    is_limited: bool = False
+    """Whether the attempt has its own time limit, which ends with the response headers."""
+    body_timeout_s: float | None = None
+    """The caller's own read timeout, which applies again after the headers."""
+
+
+current_attempt: Final = ContextVar("waypost_attempt", default=Attempt())  # noqa: B039 (frozen)
+_UNSENT: Final = "waypost_unsent_by"
+"""The attribute of an exception in which ``mark_unsent`` stores the id of the call."""
+
+
+def mark_unsent(error: Exception, call_id: int) -> None:
+    """Record that no application has seen the request of the call that raised an error."""
+    setattr(error, _UNSENT, call_id)
+
+
+def is_unsent(error: object, call_id: int) -> bool:
+    """Return True if the error occurred while the call was connecting.
+
+    The type of the error does not show this. urllib3 raises the same types for a failed TLS
+    handshake as for a failed response, and a request body can raise the error of another call.
+    """
+    if not isinstance(error, BaseException):
+        return False
+    if getattr(error, _UNSENT, None) == call_id:
+        return True
+    return any(is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
+
+
+def is_open(response: object) -> bool:
+    """Return True if a part of the response body has yet to be received."""
+    return type(response) is HTTPResponse and not response.isclosed()
+
+
+def follow(response: HTTPResponse, body: OpenBody) -> None:
+    """Make a response report its reads and its end to ``body``.
+
+    urllib3 has no hook for this. Wrapping the methods of the object would create a reference cycle,
+    which keeps a dropped response open, so this function changes the object's class instead.
+    """
+    response.__class__ = _FollowedResponse
+    cast("_FollowedResponse", response).open_body = body
+
+
+class _FollowedResponse(HTTPResponse):
+    """A response that reports each read, and each way of closing it, to ``open_body``."""
+
+    open_body: OpenBody
+    _reading_thread: int | None = None
+    """The id of the thread that is inside a read, or None."""
+
+    def _read_and_report(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self._reading_thread = get_ident()
+        try:
+            part = self.open_body.read(read, *arguments, **options)
+        finally:
+            self._reading_thread = None
+        if self.isclosed():
+            self.open_body.close()
+        return part
+
+    def _report_close(self) -> None:
+        """Report that the response was closed, unless a read on this thread is closing it.
+
+        urllib3 closes a broken response before it raises the error. Reporting that as an ordinary
+        close would hide the failure, which the read itself reports.
+        """
+        if self._reading_thread != get_ident():
+            self.open_body.close()
+
+    def read(self, *arguments: Any, **options: Any) -> Any:
+        return self._read_and_report(super().read, *arguments, **options)
+
+    def read1(self, *arguments: Any, **options: Any) -> Any:
+        return self._read_and_report(super().read1, *arguments, **options)
+
+    def read_chunked(self, *arguments: Any, **options: Any) -> Generator[bytes]:
+        chunks = super().read_chunked(*arguments, **options)
+        while (chunk := self._read_and_report(next, chunks, None)) is not None:
+            yield chunk
+
+    def release_conn(self) -> None:
+        self._report_close()
+        super().release_conn()
+
+    def shutdown(self) -> None:
+        self._report_close()
+        super().shutdown()
+
+    def close(self) -> None:
+        self._report_close()
+        super().close()
+
+
+for _method in ("read1", "shutdown"):  # Older versions lack these, and callers test for them.
+    if not hasattr(HTTPResponse, _method):
+        delattr(_FollowedResponse, _method)
 
 
 class Urllib3Call(SyncCall[_R]):
@@ -102,10 +235,10 @@ class Urllib3Call(SyncCall[_R]):
         return error
 
     def has_open_body(self, response: _R) -> bool:
-        return _body.is_open(self.raw(response))
+        return is_open(self.raw(response))
 
     def follow(self, response: _R, body: OpenBody) -> None:
-        _body.follow(self.raw(response), body)
+        follow(self.raw(response), body)
 
     def prepare(self, endpoint: TrackedEndpoint) -> Any:
         """Set up the next attempt, and return the ``timeout`` argument for the library.
@@ -144,3 +277,96 @@ def _split_timeout(timeout: Any) -> tuple[float | None, float | None, float | No
     phases = timeout.clone()
     phases.total = None
     return resolve(timeout.total), resolve(phases.connect_timeout), phases.read_timeout
+
+
+def run_with_retry(
+    new_call: Callable[[], Urllib3Call[_R]], retries: Retry, method: str, url: str, body: Any
+) -> _R:
+    """Run balanced calls until ``retries`` accepts the result or is exhausted."""
+    position = None
+    while True:
+        if body is not None:
+            # The first call records the position of a file, and later calls rewind to it.
+            position = set_file_position(body, position)
+
+        call = new_call()
+        try:
+            response = call.run()
+        except Exception as error:  # noqa: BLE001
+            retries = _after_error(call, error, retries, method, url, body)
+            retries.sleep()
+            continue
+
+        raw = call.raw(response)
+        raw.retries = retries
+        has_retry_after = raw.status >= 400 and bool(raw.headers.get("Retry-After"))
+        if not retries.is_retry(method, raw.status, has_retry_after) or not _can_resend(body):
+            return response
+
+        try:
+            retries = retries.increment(method, url, response=raw, _pool=_pool_of(call))
+        except exceptions.MaxRetryError as exhausted:
+            if not retries.raise_on_status:
+                return response
+            call.discard(response)
+            raise call.exhausted(exhausted, None) from exhausted.reason
+
+        call.discard(response)
+        retries.sleep(raw)
+
+
+def _after_error(
+    call: Urllib3Call[Any], error: Exception, retries: Retry, method: str, url: str, body: Any
+) -> Retry:
+    """Return the ``Retry`` for the next call, or raise the error that a call by address would."""
+    outcome = call.classify(error)
+    if outcome == "client_error" or not call.is_seen_by_retry(error):
+        raise error
+
+    if _must_prevent_retry(retries, outcome, method, body):
+        retries = retries.new(total=0)  # This exhausts the ``Retry``, so ``increment`` raises.
+
+    # ``error`` is the exception that the caller's library raised, such as one of requests.
+    # ``cause`` is the urllib3 exception behind it, which a ``Retry`` understands.
+    cause = call.cause(error)
+    try:
+        return retries.increment(method, url, error=cause, _pool=_pool_of(call))
+    except type(cause):
+        pass  # The ``Retry`` does not repeat this kind of error, and has raised the cause again.
+    except exceptions.MaxRetryError as exhausted:
+        final_error = call.exhausted(exhausted, error)
+        for note in getattr(error, "__notes__", ()):
+            final_error.add_note(note)
+        raise final_error from cause
+    raise error
+
+
+def _must_prevent_retry(retries: Retry, outcome: Outcome, method: str, body: Any) -> bool:
+    """Return True if ``retries`` might repeat a failed call that should not be repeated."""
+    # urllib3's default would only retry at once. The balancer has already made such retries.
+    if retries is Retry.DEFAULT:
+        return True
+    # ``Retry(False)`` never repeats. It must stay as it is, because it raises the error itself,
+    # whereas an exhausted ``Retry`` raises ``MaxRetryError``.
+    if retries.total is False:
+        return False
+    if outcome == "failed_before_sending":
+        return False
+
+    # The request may have been sent. Check the method here, because urllib3 repeats any method
+    # after a TLS error.
+    is_method_allowed = not retries.allowed_methods or method.upper() in retries.allowed_methods
+    return not is_method_allowed or not _can_resend(body)
+
+
+def _can_resend(body: object) -> bool:
+    """Return False for a body that would be empty the second time, such as a generator."""
+    if hasattr(body, "seek"):
+        return True
+    is_consumed = hasattr(body, "__next__") or hasattr(body, "read")
+    return not is_consumed
+
+
+def _pool_of(call: Urllib3Call[Any]) -> HTTPConnectionPool:
+    """Return a pool without connections, through which ``MaxRetryError`` names the service."""
+    return HTTPConnectionPool(call.route.service.name)

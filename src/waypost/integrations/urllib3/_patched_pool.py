@@ -26,7 +26,7 @@ from waypost._calls.request import text_of
 from waypost._calls.router import host_header
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations._client_patches import POOLS
-from waypost.integrations.urllib3._instance_connection import InstanceConnection
+from waypost.integrations.urllib3._connections import InstanceConnection
 from waypost.integrations.urllib3._internals import PlainConnection, RedirectedPool
 from waypost.integrations.urllib3._pool import NamedPool
 

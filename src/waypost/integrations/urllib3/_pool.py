@@ -13,8 +13,7 @@ from waypost._calls.instance_pools import InstancePools
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.route import Route
 from waypost._calls.router import host_header
-from waypost.integrations.urllib3._call import Urllib3Call
-from waypost.integrations.urllib3._retry import run_with_retry
+from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
 
 _NO_RETRY: Final = Retry(False)
 

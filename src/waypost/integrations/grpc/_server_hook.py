@@ -4,6 +4,10 @@ Only a unary call has a latency, can be overdue, and counts as failed if its cal
 stream, a cancellation or a deadline is the usual end. Waypost's clients count calls the same way.
 
 ORCA is the format in which a gRPC server reports its load to balancers, in a call's trailers.
+
+Rejects the gRPC calls that were meant for another service.
+
+The preparation that synchronous and asyncio servers share.
 """
 
 import functools
@@ -16,7 +20,12 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 
+from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.load_meter import PROBE_METHODS, LoadMeter, MeasuredRequest
+from waypost._lifecycle.observer import CallSoon, Observer
+from waypost._lifecycle.sockets import Listening, own_listener
+from waypost._lifecycle.target_check import REJECTION, rejected_target
+from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import EXCEPTION
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE
@@ -47,6 +56,15 @@ _FAILURES: Final[dict[object, str]] = {
 """The name of each status except OK, keyed by its enum member and by its number.
 
 In grpcio 1.49, ``context.code()`` of an asyncio server returns the number.
+"""
+
+_TARGET_PREFIX: Final = f"{TARGET_HEADER}/"
+"""The text in a user agent that precedes the target of the call."""
+
+STOP_GRACE_S: Final = 2.0
+"""The time for the calls that remain after the drain.
+
+Together with the default drain of 25 s, it fits into the 30 s that Kubernetes allows for a stop.
 """
 
 
@@ -249,3 +267,72 @@ class _ThreadContext:
     def abort(self, code: object, *more: Any, **named: Any) -> Any:
         self._code = code
         return self._context.abort(code, *more, **named)
+
+
+class Rejecter(grpc.GenericRpcHandler):
+    """Provides the handler for a call whose target is another service.
+
+    As a server's last handler, it only sees calls to unknown methods. gRPC has no way to put a
+    handler in front of the servicers, so an interceptor must consult it for the other calls.
+
+    Attributes:
+        name: The name of the server's own service, or "" until the server is started.
+    """
+
+    def __init__(self, *, is_async: bool) -> None:
+        self.name = ""
+        self._is_async = is_async
+
+    def service(self, handler_call_details: Any) -> Any:
+        """Return a handler that rejects the call, or None if the call must be served."""
+        metadata = dict[str, str](handler_call_details.invocation_metadata or ())
+        # Waypost's channels add "HEADER/TARGET" to the user agent. Other callers send the header.
+        _, prefix, rest = metadata.get("user-agent", "").rpartition(_TARGET_PREFIX)
+        called = rest.partition(" ")[0] if prefix else metadata.get(TARGET_HEADER)
+        if not self.name or not called:
+            return None
+
+        target = rejected_target(self.name, called, local_port=None)  # gRPC does not tell the port.
+        if not target:
+            return None
+
+        def reject(_: Any, context: Any) -> Iterator[bytes]:
+            context.set_code(grpc.StatusCode.UNAVAILABLE)
+            context.set_details(REJECTION)
+            context.set_trailing_metadata(((REJECTED_HEADER, target),))
+            return iter(())
+
+        async def reject_async(requests: Any, context: Any) -> None:
+            reject(requests, context)
+
+        # A handler for streams in both directions suits every kind of method.
+        create: Any = grpc.stream_stream_rpc_method_handler
+        return create(reject_async if self._is_async else reject)
+
+
+def add_hook(server: Any, hook: Hook, load: Any = None, *, is_async: bool) -> Any:
+    """Make a server measure its calls, and reject those that were meant for another service.
+
+    ``load`` is the server's ``LoadInterceptor``, if it has one.
+    """
+    meter = load._meter if load else measure_servicers(server)  # noqa: SLF001
+    if meter:
+        hook.meter = meter
+
+    rejecter = load._rejecter if load else Rejecter(is_async=is_async)  # noqa: SLF001
+    rejecter.name = hook.name
+    server.add_generic_rpc_handlers((rejecter,))
+    server.waypost_has_hook = True
+    return server
+
+
+def address_of(port: int) -> Listening:
+    return own_listener(port) or Listening("", port)
+
+
+def observe(hook: Hook, call_soon: CallSoon | None = None) -> Observer:
+    """Observe a server that has started, and whose caller handles the signals."""
+    observer = Observer(hook, "grpcio")
+    observer.hold_signal = lambda: None
+    observer.serve([address_of(hook.settings.get("port"))], call_soon, "grpc")
+    return observer

@@ -26,8 +26,8 @@ from waypost._os.threads import Flag, start_thread
 from waypost.integrations._options import HookOptions, effective_options
 from waypost.integrations._patches import warn
 from waypost.integrations._servers import patch_servers
-from waypost.integrations._servers.hook_choice import declared_hooks
 from waypost.integrations._servers.hooking import (
+    declared_hooks,
     is_called_by_test_client,
     leave_async,
     running_loop,
