@@ -12,7 +12,7 @@ from typing import Final
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.node import Node
 
-log = logging.getLogger("waypost.server")
+_server_log = logging.getLogger("waypost.server")
 
 CHECK_EVERY_S: Final = 0.01
 """How often a starting node checks whether it has caught up with its peers.
@@ -44,7 +44,7 @@ async def wait_for_peers(node: Node, clock: Callable[[], int]) -> None:
     while node.is_blank or _may_still_catch_up(node, clock, started_ns):
         if clock() - warned_ns > WARN_EVERY_NS:
             warned_ns = clock()
-            log.warning("Waiting for the other nodes: %s", node.unready_reason)
+            _server_log.warning("Waiting for the other nodes: %s", node.unready_reason)
         await asyncio.sleep(CHECK_EVERY_S)
 
 
