@@ -18,10 +18,21 @@ If no port is chosen, the address is guessed, in this order:
 5. The program's only open port, apart from those that serve Prometheus metrics.
 
 While a hook says that its server is starting, only the ports of that server count.
+
+Recognizes the ports on which a program serves only its Prometheus metrics.
+
+A library such as prometheus_client opens its port while the application is still loading, and
+responds to every path with the metrics and status 200. Callers would take that for a success.
+
+Lists and tests the ports of the program that ``waypost run`` has started.
 """
 
 import asyncio
-from collections.abc import Callable
+import os
+import re
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
+from functools import partial
 from time import monotonic
 from typing import Final, Literal, NamedTuple
 
@@ -29,12 +40,35 @@ from waypost._client.provider.own_host import may_be_local
 from waypost._lifecycle.connections import is_closed
 from waypost._lifecycle.observed import UNIX_ONLY, ObservedServer, Worker
 from waypost._lifecycle.settings import WARN_S
-from waypost._lifecycle.sockets import Listening, preferred
-from waypost._net.host_names import server_names
+from waypost._lifecycle.sockets import (
+    Listening,
+    count_waiting,
+    descendants,
+    listeners_of,
+    preferred,
+    takes_datagrams,
+)
+from waypost._net.host_names import server_names, try_each
 from waypost._net.host_port import join_host_port
+from waypost._os.terminal import warn
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
-from waypost._supervisor.metrics_ports import MetricsPorts
-from waypost._supervisor.program_ports import accepts, port_variable, ports_text, program_addresses
+
+PROBE_S: Final = 0.05
+"""How often to test a known port. The instance is registered only after a test has succeeded."""
+_CONNECT_S: Final = 0.5
+"""The timeout for a connection to the program's port, which is on this machine."""
+
+_REQUEST: Final = b"GET / HTTP/1.0\r\n\r\n"
+"""The port may have any protocol. There is no Host header, which Redis would log as an attack."""
+_RESPONSE_S: Final = 2.0
+"""How long a program that is busy loading may take. A silent port is registered that much later."""
+_BYTES_MAX: Final = 8192
+"""How much of a response to read, which covers its headers and its first lines."""
+_METRICS: Final = re.compile(
+    rb"^(?i:content-type: *(text/plain; *version=\d|application/openmetrics-text))"
+    rb"|^# TYPE \S+ (counter|gauge|histogram|summary|untyped)$",
+    re.MULTILINE,
+)
 
 GUESS_S: Final = 0.3
 """The time between the two scans of a guess. They must agree, as ports open one by one."""
@@ -54,6 +88,120 @@ _PORT_FIXES: Final[dict[PortSource, str]] = {
     "port": "Make it listen there, or correct the key 'port' in its table.",
     "$PORT": "Make it listen on $PORT, or set the key 'port' in its table.",
 }
+
+
+async def program_addresses() -> set[Listening]:
+    """Return the addresses on which the descendants of this process listen."""
+    # The scan is slow on a machine with many sockets, and must not delay a hook or a signal.
+    return await asyncio.to_thread(lambda: listeners_of(descendants()))
+
+
+async def accepts(address: Listening) -> bool:
+    """Return True if a program accepts connections at an address, or takes datagrams there.
+
+    A completed TCP handshake is no proof, because many servers listen before they have loaded the
+    application. This function therefore also waits until the program has accepted the connection.
+    """
+    try:
+        reader, writer = await connect(address)
+    except OSError:
+        return takes_datagrams(address.port)
+
+    try:
+        # A server that handles one connection at a time would wait for a request on this one.
+        writer.write_eof()
+
+        # The connection has been accepted once the port's accept queue is empty. A busy server's
+        # queue may never be empty, so a reaction to the end of input also counts.
+        while count_waiting(address.port):
+            if await _has_reacted(reader):
+                break
+    except OSError:  # Some servers reset the connection, but so does the close of a listener.
+        return not is_closed(address)
+    finally:
+        writer.close()
+    return True
+
+
+async def _has_reacted(reader: asyncio.StreamReader) -> bool:
+    """Return True if the server sends data or closes the connection within a short time."""
+    try:
+        async with asyncio.timeout(PROBE_S):
+            await reader.read(1)
+    except TimeoutError:
+        return False
+    return True
+
+
+async def connect(address: Listening) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect to an address on which the program listens, or raise ``OSError``."""
+    hosts = await server_names().resolve(address.host or "localhost")
+    return await try_each(hosts, partial(_connect, address.port))
+
+
+async def _connect(port: int, host: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    # Each address needs its own timeout, because Windows takes up to 2 s to report a refusal.
+    async with asyncio.timeout(_CONNECT_S):
+        return await asyncio.open_connection(host, port)
+
+
+def port_variable() -> int | None:
+    """Return the port in ``$PORT``, if the variable has one."""
+    text = os.environ.get("PORT", "")
+    is_port = text.isdecimal() and 0 < int(text) < 65536
+    return int(text) if is_port else None
+
+
+def ports_text(ports: Iterable[int]) -> str:
+    """Format ports as a list for a message."""
+    return ", ".join(str(port) for port in ports)
+
+
+class MetricsPorts:
+    """Asks each port once, so that the program gets one request however long the search takes."""
+
+    def __init__(self) -> None:
+        self._asked = set[int]()
+        self.found = set[int]()
+        """The open ports that have responded with metrics."""
+
+    async def remove_from(self, addresses: set[Listening]) -> set[Listening]:
+        """Return the program's addresses without those of metrics, and warn about new ones."""
+        by_port = {address.port: address for address in sorted(addresses)}
+        new_ports = sorted(by_port.keys() - self._asked)
+        results = await asyncio.gather(*(_serves_metrics(by_port[port]) for port in new_ports))
+
+        self._asked = set(by_port)
+        self.found &= self._asked
+        for port, is_metrics in zip(new_ports, results, strict=True):
+            if is_metrics:
+                self.found.add(port)
+                warn(
+                    f"Port {port} is not registered, because it serves Prometheus metrics. If it "
+                    f"is the service's port, pass --port {port}."
+                )
+        return {address for address in addresses if address.port not in self.found}
+
+
+async def _serves_metrics(address: Listening) -> bool:
+    with suppress(OSError):  # This includes the timeout.
+        async with asyncio.timeout(_RESPONSE_S):
+            reader, writer = await connect(address)
+            with closing(writer):
+                writer.write(_REQUEST)
+                return await _reads_metrics(reader)
+    return False
+
+
+async def _reads_metrics(reader: asyncio.StreamReader) -> bool:
+    response = b""
+    while chunk := await reader.read(_BYTES_MAX - len(response)):
+        response += chunk
+        if not b"HTTP/".startswith(response[:5]):
+            return False
+        if _METRICS.search(response):
+            return True
+    return False
 
 
 class Found(NamedTuple):

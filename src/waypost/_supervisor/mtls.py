@@ -5,43 +5,252 @@ forwards their requests to the program. The instance is registered with the prox
 
 The proxy listens only while the program does and a certificate exists. Otherwise, a caller that has
 not heard of a stop would send requests that nobody receives.
+
+The addresses on both sides of the inbound proxy of ``waypost run --mtls``.
+
+    caller ── mutual TLS ──> inbound proxy ── plaintext ──> program
+
+``ProxyPort`` opens the socket to which callers connect. A *route* is the source address and the
+destination with which the proxy connects to the program. A *bypass* is a port of the program that
+other machines can reach directly, without mutual TLS.
+
+Runs the inbound proxy of ``waypost run --mtls`` on a thread of its own.
+
+The proxy also has its own registry client. A flood of TLS handshakes therefore cannot delay the
+main thread, which renews the instance's lease.
 """
 
 import asyncio
 import os
 import socket
-from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+import threading
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
 
 from waypost._application.options import for_program_in_file
 from waypost._application.private_ports import is_private
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.core import ClientCore
 from waypost._client.provider.check import Check
-from waypost._client.provider.own_host import address_towards, may_be_local
+from waypost._client.provider.own_host import address_towards, may_be_local, own_addresses
 from waypost._client.provider.registration import Registration
 from waypost._client.settings.arguments import InboundMeta
+from waypost._client.settings.options import connect_options
 from waypost._lifecycle.connections import is_closed
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
-from waypost._net.host_names import is_ip_address
+from waypost._net.event_loop import new_event_loop
+from waypost._net.host_names import address_family, is_ip_address
 from waypost._net.host_port import join_host_port
+from waypost._net.ip import is_loopback
 from waypost._os.open_files import raise_files_max
 from waypost._os.tasks import cancel_and_wait, start_task, wait_for_event
+from waypost._os.terminal import warn
 from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.schemes import TLS_SCHEMES
-from waypost._proxy.inbound.program import LocalRoute, Probe, Program
+from waypost._proxy.errors import LoopErrors
+from waypost._proxy.inbound.program import LocalRoute, Probe, Program, find_route
 from waypost._proxy.inbound.server import InboundProxy
-from waypost._supervisor.mtls_addresses import ProxyPort, report_bypasses, route_to
-from waypost._supervisor.mtls_thread import ProxyThread
+from waypost._supervisor.address_finder import ports_text, program_addresses
 from waypost._supervisor.program_server import ProgramServer
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
+
+_ANY_PORT: Final = 0
+"""Lets the system choose a free port."""
+_ANY_SOURCE: Final = ""
+"""Lets the system choose a connection's source, which is loopback for a loopback destination."""
+_OPENING_S: Final = 0.5
+"""How long to wait for further sockets of a program, which opens them one by one."""
+_BYPASSES_MAX: Final = 100
+"""The number of ports that are reported, which keeps a report small."""
+
+_T = TypeVar("_T")
 
 _LOOK_S: Final = 0.5
 """How often to check that the program still listens."""
 _SCAN_S_MAX: Final = 60.0
 """The longest time between two searches for unprotected ports. Each one reads all processes."""
+
+
+class ProxyPort:
+    """Chooses the port on which the proxy listens."""
+
+    def __init__(self, port: int | None) -> None:
+        """Take the value of ``--mtls-port``. None means the same number as the program's port."""
+        self._port = port
+
+    def bind(self, host: str, program_port: int) -> socket.socket:
+        """Return the proxy's listening socket, or raise ``Invalid`` if that is impossible."""
+        if self._port is None and is_loopback(host):
+            # The program already uses its port number on loopback, so take any free port.
+            self._port = _ANY_PORT
+        port = program_port if self._port is None else self._port
+
+        try:
+            listener = socket.create_server((host, port), family=address_family(host))
+        except OSError as error:
+            reason = os.strerror(error.errno or 0).lower()
+            raise Invalid(
+                f"Cannot listen on {join_host_port(host, port)} for mutual TLS "
+                f"({reason}). Choose a free port with --mtls-port."
+            ) from None
+
+        if self._port == _ANY_PORT:  # Keep the port that the system chose, for the next time.
+            self._port = listener.getsockname()[1]
+        return listener
+
+
+async def route_to(program: Listening, local: str, towards_registry: str) -> LocalRoute | None:
+    """Return the route from an inbound proxy at ``local``, or None if the program is unreachable.
+
+    A program may trust connections from loopback. A proxy that remote callers can reach therefore
+    connects from ``local``, or else from another address of this machine that is not loopback. The
+    first such address to try is ``towards_registry``, from which this machine reaches the registry.
+
+    Raises:
+        Invalid: Remote callers could reach the program only from a loopback address.
+    """
+    port = program.port
+    loopback = "::1" if ":" in local else "127.0.0.1"
+    other_loopback = "127.0.0.1" if ":" in local else "::1"
+    hosts = [program.host] if program.host else [loopback, other_loopback]
+    if is_loopback(local):
+        return await find_route([_ANY_SOURCE], hosts, port)
+
+    route = await find_route([local], hosts, port)
+    if route is not None:
+        return route
+
+    # The source and the destination need the same IP version, so try further ones of each. The
+    # program may listen on both IPv4 and IPv6, or the machine may have addresses of both.
+    await asyncio.sleep(_OPENING_S)
+    hosts += await _other_hosts(program, loopback)
+    own_hosts = (towards_registry, *own_addresses())
+    other_sources = [host for host in own_hosts if not is_loopback(host)]
+    return await _route_from_any(local, other_sources, hosts, port, loopback)
+
+
+async def _route_from_any(
+    local: str, other_sources: list[str], hosts: list[str], port: int, loopback: str
+) -> LocalRoute | None:
+    """Return a route from ``local`` or another source. Raise ``Invalid`` if only loopback works."""
+    loopback_route = await find_route([_ANY_SOURCE], hosts, port)
+    route = await find_route([local, *other_sources], hosts, port)
+    if route is not None:
+        if route.source != local:
+            warn(
+                f"The program does not listen on {loopback}, so it sees callers as {route.source}."
+            )
+        return route
+
+    # Loopback must work both before and after the failed attempt. Otherwise, that attempt may have
+    # failed only because the program was starting or stopping.
+    if loopback_route is not None and await find_route([_ANY_SOURCE], hosts, port):
+        raise Invalid(
+            f"The inbound proxy at {local} can reach the program at "
+            f"{join_host_port(loopback_route.host, port)} only from a loopback address, so remote "
+            f"callers would look like local ones. Make the program listen on {loopback}."
+        )
+    return None
+
+
+async def _other_hosts(program: Listening, loopback: str) -> list[str]:
+    """Return the further hosts on the program's port, with ``loopback`` for a wildcard address."""
+    others = await program_addresses() - {program}
+    on_same_port = [address for address in others if address.port == program.port]
+    return sorted(address.host or loopback for address in on_same_port)
+
+
+async def report_bypasses(
+    program: Listening, proxy: InboundProxy, *, may_be_bypassed: bool
+) -> None:
+    """Warn about new bypasses, and give the list of all to the proxy's authorizer.
+
+    Raise ``Invalid`` if the program's main port is a bypass, unless ``may_be_bypassed`` is True.
+    """
+    exposed: dict[int, str] = {}  # The host of each bypass, by port
+    for address in {program, *await program_addresses()}:
+        if not address.is_private:
+            exposed[address.port] = address.host or "0.0.0.0"
+
+    if program.port in exposed and not may_be_bypassed:
+        raise Invalid(
+            f"The program listens on {join_host_port(exposed[program.port], program.port)}, "
+            "which bypasses mutual TLS. Make it listen on 127.0.0.1, or set --mtls-port and "
+            f"close port {program.port} in your firewall."
+        )
+
+    new_ports = sorted(exposed.keys() - proxy.authorizer.bypasses)
+    if new_ports:
+        warn(
+            f"Callers can bypass mutual TLS on the program's port {ports_text(new_ports)}. "
+            "Close it in your firewall."
+        )
+    proxy.authorizer.bypasses = tuple(sorted(exposed)[:_BYPASSES_MAX])
+
+
+class Inbound(NamedTuple):
+    """The proxy and its registry client. Run their coroutines with ``ProxyThread.run``."""
+
+    core: ConsumerCore
+    proxy: InboundProxy
+
+
+class ProxyThread:
+    """The proxy's thread and its event loop. The main thread calls all public methods."""
+
+    def __init__(self, *, expects_enforcement: bool) -> None:
+        self._expects_enforcement = expects_enforcement
+        self._loop = new_event_loop()
+        self._loop.set_exception_handler(LoopErrors())
+        self._inbound: Inbound | None = None
+        """None until ``open`` has created the proxy."""
+
+    def start(self) -> None:
+        threading.Thread(target=self._loop.run_forever, name="waypost inbound", daemon=True).start()
+
+    def run(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Future[_T]":
+        """Run a coroutine on the proxy's thread, and return a future for its result."""
+        return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Run a callback on the proxy's thread, without waiting for it."""
+        self._loop.call_soon_threadsafe(callback)
+
+    async def open(self, settings: InstanceSettings) -> Inbound:
+        """Create the proxy and its registry client once, and wait until the proxy has settled."""
+        return await self.run(self._open(settings))
+
+    async def stop_listening(self) -> None:
+        if self._inbound is not None:
+            await self.run(self._inbound.proxy.stop_listening())
+
+    async def close(self) -> None:
+        """Close the proxy and its registry client, and end the thread."""
+        await self.run(self._close())
+        self.call_soon(self._loop.stop)
+
+    # These methods run on the proxy's thread.
+
+    async def _open(self, settings: InstanceSettings) -> Inbound:
+        options = connect_options(settings.get("registry"), namespace=settings.get("namespace"))
+        has_registry = options.static is None and settings.get("registers", True)
+        if not has_registry:
+            raise Invalid("--mtls needs a registry. Set $WAYPOST to a connection string.")
+
+        if self._inbound is None:
+            core = ConsumerCore(options)
+            proxy = InboundProxy(core, settings.name, expects_enforcement=self._expects_enforcement)
+            self._inbound = Inbound(core, proxy)
+
+        await self._inbound.proxy.settled()
+        return self._inbound
+
+    async def _close(self) -> None:
+        if self._inbound is not None:
+            await self._inbound.proxy.close()
+            await self._inbound.core.close()
 
 
 class _Setup(NamedTuple):

@@ -6,12 +6,15 @@ also works for a program without a hook. The user may also have *chosen* a port,
 
 ``AddressFinder`` makes one attempt to derive the address from these facts. This module repeats the
 attempts, and notices when the result has become outdated.
+
+Decides when to list the sockets of a running program again, which reads all its processes.
 """
 
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
+from time import monotonic
 from typing import Final, NamedTuple
 
 from waypost._client.core import ClientCore
@@ -24,11 +27,20 @@ from waypost._lifecycle.sockets import Listening
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._os.terminal import warn
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
-from waypost._supervisor.address_finder import GUESS_S, AddressFinder, Found, PortSource
+from waypost._supervisor.address_finder import (
+    GUESS_S,
+    PROBE_S,
+    AddressFinder,
+    Found,
+    PortSource,
+    port_variable,
+    ports_text,
+)
 from waypost._supervisor.model_server import ModelServer
-from waypost._supervisor.program_ports import PROBE_S, port_variable, ports_text
-from waypost._supervisor.scan_schedule import ScanSchedule
 from waypost.errors import WaypostError
+
+_FIRST_PAUSE_S: Final = 2.0
+_PAUSE_S_MAX: Final = 60.0
 
 _WATCH_S: Final = 2.0
 """How often to check that a server without a hook still listens, which is cheap."""
@@ -42,6 +54,36 @@ _HOOK_MESSAGE_S: Final = GUESS_S
 """How long to wait for that hook's message after a scan has found the address first."""
 _OTHER_PORTS_MAX: Final = 10
 """The number of other ports to name, which keeps the metadata short."""
+
+
+class ScanSchedule:
+    """The times of repeated scans. Scans are slow, so each pause is twice the previous one.
+
+    A scan is also due as soon as the awaited port opens. Testing one port is cheap, but only a scan
+    shows whether that port is the program's.
+    """
+
+    def __init__(self, awaited_port: int | None) -> None:
+        self._awaited_port = awaited_port
+        self._was_port_open = False
+        self._pause_s = _FIRST_PAUSE_S
+        self._due_s = 0.0  # The first scan is due at once.
+
+    def is_due(self) -> bool:
+        return self._has_port_opened() or monotonic() >= self._due_s
+
+    def plan_next(self) -> None:
+        self._due_s = monotonic() + self._pause_s
+        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
+
+    def _has_port_opened(self) -> bool:
+        """Test the awaited port, and return True if it has opened since the previous test."""
+        if self._awaited_port is None:
+            return False
+
+        was_open = self._was_port_open
+        self._was_port_open = not is_closed(Listening("", self._awaited_port))
+        return self._was_port_open and not was_open
 
 
 class _Clues(NamedTuple):

@@ -12,12 +12,19 @@ about, and says nothing about another one.
 A machine that boots from a copy of the disk has the same confirmation. It is kept from running the
 program if both its name and its id differ (``is_copy``). If only one differs, it could also be the
 confirmed machine, and is stopped only once it has seen the original alive (``_lifecycle.claim``).
+
+Finds the volumes and temporary paths that a deployed program has lost.
+
+Its unit mounts a folder at each of those paths. Linux detaches such a mount if the mount point is
+deleted outside the unit, as by ``rsync --delete``, and moves it if the mount point is renamed.
 """
 
 import asyncio
+import os
+import re
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self, TypeVar
@@ -58,6 +65,10 @@ from waypost._supervisor.child import Program, Stop
 from waypost.errors import WaypostError, with_cause
 from waypost.model import Instance
 
+_MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
+"""See proc_pid_mountinfo(5). ``os.path.ismount`` misses a mount within one file system."""
+_ESCAPE: Final = re.compile(rb"\\([0-7]{3})")
+
 START_WAIT_S: Final = 5.0
 """How long a start waits for a node that has caught up. It allows for an election."""
 CONNECT_S: Final = 2.0
@@ -80,6 +91,28 @@ LOOK_S: Final = 1.0
 
 LostPaths = Callable[[], tuple[str, ...]]
 """Returns the volumes and temporary paths that the program has lost."""
+
+
+def lost_paths(folder: Path, paths: Sequence[str]) -> tuple[str, ...]:
+    """Return the paths below a folder at which this process sees no usable mount."""
+    if not paths:
+        return ()
+
+    try:
+        is_usable = _mount_points(_MOUNT_TABLE)
+    except OSError:
+        return ()
+    return tuple(path for path in paths if not is_usable.get(os.path.realpath(folder / path)))
+
+
+def _mount_points(table: Path) -> dict[str, bool]:
+    """Read a process's mountinfo, and return whether the source of each mount still exists."""
+    points = dict[str, bool]()
+    for line in table.read_bytes().splitlines():  # The uppermost mount at a point comes last.
+        _, _, _, source, escaped, *_ = line.split(b" ")
+        point = os.fsdecode(_ESCAPE.sub(lambda code: bytes([int(code[1], 8)]), escaped))
+        points[point] = not source.endswith(b"//deleted")
+    return points
 
 
 class _Verdict(msgspec.Struct, frozen=True):

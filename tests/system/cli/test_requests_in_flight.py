@@ -16,7 +16,7 @@ from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
 from waypost._lifecycle.connections import Connections, SocketStatistics
 from waypost._lifecycle.sockets import Listening
-from waypost._supervisor.load import open_requests
+from waypost._supervisor.model_server import open_requests
 
 PROGRAM = """
 import os, pathlib, sys

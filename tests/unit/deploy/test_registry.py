@@ -43,7 +43,7 @@ from waypost._protocol.native.commands import (
     ReportCheck,
 )
 from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
-from waypost._supervisor.records import Recorder
+from waypost._supervisor.runs import Recorder
 from waypost.errors import Invalid, Rejected, Unavailable
 
 pytestmark = pytest.mark.virtual_time

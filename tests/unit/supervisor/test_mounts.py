@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._supervisor import mounts
+from waypost._supervisor import standing
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="The table has POSIX paths.")
@@ -25,7 +25,7 @@ def test_detached_moved_and_emptied_mounts_are_lost(
     table.write_text(
         "".join(f"2 1 8:1 {source} {escaped}/{path} rw - ext4 a rw\n" for source, path in entries)
     )
-    monkeypatch.setattr(mounts, "_MOUNT_TABLE", table)
+    monkeypatch.setattr(standing, "_MOUNT_TABLE", table)
 
     paths = "kept", "detached", "moved", "emptied", "repaired"
-    assert mounts.lost_paths(release, paths) == ("detached", "moved", "emptied")
+    assert standing.lost_paths(release, paths) == ("detached", "moved", "emptied")

@@ -207,7 +207,7 @@ def _recording_errors(
         yield
     except Exception:
         if program.kind != "service":
-            from waypost._supervisor.records import Recorder
+            from waypost._supervisor.runs import Recorder
 
             Recorder(program.name, program.kind, options, confirmation=confirmation).record_error()
         raise

@@ -144,8 +144,7 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
     if file_entry is None:
         return follow_unregistered(attach, invocation.stop_signal)
 
-    from waypost._supervisor.job_times import seconds_until_next_run
-    from waypost._supervisor.records import Recorder
+    from waypost._supervisor.runs import Recorder, seconds_until_next_run
 
     guard = _guard_of(invocation)
     # The recorder needs to know when the job's next run is due. Only a deployed job has a timer.
@@ -291,8 +290,7 @@ def _guard_of(invocation: Invocation) -> "StandingGuard | None":
     if file_entry is None or not invocation.is_deployed or file_entry.kind == "job":
         return None
 
-    from waypost._supervisor.mounts import lost_paths
-    from waypost._supervisor.standing import StandingGuard
+    from waypost._supervisor.standing import StandingGuard, lost_paths
 
     assert invocation.confirmation is not None
     paths = *file_entry.table.volumes, *file_entry.table.temporary

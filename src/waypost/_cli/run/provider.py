@@ -32,7 +32,7 @@ from waypost._os.systemd import notify_systemd
 from waypost._os.terminal import visible, warn
 from waypost._protocol.native.provider_wire import Drained
 from waypost._supervisor import child
-from waypost._supervisor.program_ports import accepts
+from waypost._supervisor.address_finder import accepts
 from waypost._supervisor.program_server import ProgramServer
 from waypost.errors import WaypostError
 from waypost.model import Instance

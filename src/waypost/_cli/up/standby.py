@@ -34,7 +34,7 @@ SHARED_MODULES: Final = (
     "waypost._cli.run.command",
     "waypost._supervisor.mtls",
     "waypost._cli.run.provider",
-    "waypost._supervisor.records",
+    "waypost._supervisor.runs",
     "waypost._client.consumer.certificate",
     "waypost._proxy.server",
     "cryptography.hazmat.backends.openssl.backend",

@@ -7,21 +7,28 @@ The record of a running program names a session, which expires unless this proce
 The registry thus notices a killed ``waypost run`` or a dead machine, as it does for an instance.
 
 Invariant: No error of the registry reaches the caller, and no outage delays the program's start.
+
+The two times by which a job should have ended: its ``timeout``, and its next scheduled run.
 """
 
 import asyncio
 import logging
+import re
 import secrets
+import signal
+import subprocess
 import threading
+import time
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from waypost._application.options import TIMED_OUT
+from waypost._application.options import TIMED_OUT, OptionValues, timeout_failure, value_of
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.write_sender import WriteSender
@@ -42,11 +49,15 @@ from waypost._supervisor.child import (
     shell_exit_code,
     status_text,
 )
-from waypost._supervisor.job_times import TimeLimit
 from waypost._supervisor.standing import confirmed_host
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
+
+_NEXT_ELAPSE: Final = re.compile(r"(?:Next elapse|\(in UTC\)): \w+ ([\d-]+ [\d:]+) UTC")
+"""Matches the time in UTC, which has its own line on a machine in another zone."""
+_ANALYZE_S: Final = 5.0
+"""The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it."""
 
 PATIENCE_S: Final = 1.0
 """How long the exit waits for a connection, and then for the write, as a deregistration does."""
@@ -61,6 +72,56 @@ before the registry would report the worker as missing.
 """
 RETRY_S: Final = 1.0
 """The pause after a temporary error, which leaves several attempts within the lease."""
+
+
+class TimeLimit:
+    """Stops a job after its ``timeout``, if it has one, and kills it after its ``drain``."""
+
+    def __init__(self, name: str, options: OptionValues) -> None:
+        self._name = name
+        self._timeout_s = value_of(options, "timeout")
+        self._drain_s = value_of(options, "drain")
+
+        self.failure = ""
+        """The words that say that the job has exceeded its timeout, or "" if it has not."""
+
+    def watch(self, program: Program, stop: Stop) -> None:
+        """Begin to count the time of a program that has just started."""
+        if self._timeout_s is not None:
+            task = asyncio.create_task(self._enforce(program, stop))
+            program.ended.add_done_callback(lambda _: task.cancel())
+
+    async def _enforce(self, program: Program, stop: Stop) -> None:
+        await asyncio.sleep(self._timeout_s)
+
+        self.failure = timeout_failure(self._timeout_s)
+        stop(signal.SIGTERM)
+        with suppress(OSError):
+            warn(f"The job {self._name} {self.failure}. Make it faster, or raise its timeout.")
+
+        await asyncio.sleep(self._drain_s)
+        program.kill()
+
+
+def seconds_until_next_run(schedule: str) -> float | None:
+    """Return the time until a schedule elapses, or None if it never does or systemd is missing."""
+    try:
+        analysis = subprocess.run(
+            ["systemd-analyze", "calendar", "--", schedule],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=_ANALYZE_S,
+            check=False,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return None
+
+    elapse = _NEXT_ELAPSE.search(analysis.stdout)
+    if elapse is None:
+        return None
+    return datetime.fromisoformat(elapse[1]).replace(tzinfo=UTC).timestamp() - time.time()
 
 
 class _Link(NamedTuple):
