@@ -6,6 +6,7 @@ import msgspec
 from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
+from waypost._application.entries import value_text
 from waypost._application.tables import (
     INNER_TABLES,
     RELEASE_KEYS,
@@ -14,7 +15,6 @@ from waypost._application.tables import (
     ConfigurationFile,
     ServiceTable,
 )
-from waypost._application.toml_text import value_text
 from waypost._protocol.durations import DURATION_PATTERN
 from waypost.model._limits import ENTRIES_MAX, REQUEST_BYTES_MAX
 

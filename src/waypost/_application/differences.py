@@ -4,9 +4,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
-from waypost._application.entries import table_of
+from waypost._application.entries import line_text, table_of
 from waypost._application.tables import values_of
-from waypost._application.toml_text import line_text
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationResult
 from waypost._protocol.native.declarations import Entry, EntryChange, key_text

@@ -1,9 +1,11 @@
 """Convert the tables of a configuration file to the registry's entries, and back.
 
 A table has durations as text, as in ``hold = "2m"``, and an entry has them as ``hold_ms``.
+
+Format entries and their values as TOML.
 """
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -35,6 +37,9 @@ from waypost._protocol.native.declarations import (
     DeclaredService,
     DeclaredWorker,
     Entry,
+    EntryKey,
+    key_text,
+    quoted,
 )
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost.errors import Invalid
@@ -214,3 +219,49 @@ def _trust_table(rule: TrustRule) -> TrustTable:
         **unconverted,
         **grants,
     )
+
+
+def entry_text(key: EntryKey, entry: Entry) -> str:
+    """Format an entry as a table of TOML."""
+    values = values_of(table_of(entry))
+    heading = f"[{key_text(key)}]"
+    return "\n".join([heading, *_lines_of(values)])
+
+
+def calls_text(calls: CallSettings) -> str:
+    """Format call settings on one line, as a file spells them."""
+    values = dict[str, Any]()
+    if calls.mtls:
+        values["mtls"] = "enforced"
+
+    table = calls_table(replace(calls, mtls=None))
+    values |= values_of(table)
+    return ", ".join(_lines_of(values)) or "defaults"
+
+
+def line_text(key: tuple[str, ...], value: object) -> str:
+    """Format a key and its value as a line of TOML."""
+    return f"{key_text(key)} = {value_text(value)}"
+
+
+def value_text(value: Any) -> str:
+    """Format a value of TOML on one line."""
+    if isinstance(value, str):
+        return quoted(value)
+
+    if isinstance(value, bool):
+        return "true" if value else "false"
+
+    if isinstance(value, int | float):
+        return repr(value).removesuffix(".0")
+
+    if hasattr(value, "items"):
+        pairs = ", ".join(_lines_of(value))
+        return f"{{ {pairs} }}" if pairs else "{}"
+
+    items = ", ".join(value_text(item) for item in value)
+    return f"[{items}]"
+
+
+def _lines_of(values: dict[str, Any]) -> list[str]:
+    return [line_text((key,), value) for key, value in values.items()]

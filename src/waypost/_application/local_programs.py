@@ -3,20 +3,31 @@
 The values in a program's table may use variables, as in ``replicas = "${N:-2}"``. A ``Scope`` holds
 the variables and expands the values. An *upstream* is an address that the program calls, normally
 through the proxy (see ``local_upstreams``).
+
+The variables that the values in a program's table may use on this machine.
+
+The addresses that a program calls on this machine, and which of them lead through the proxy.
+
+An *upstream* is a key of the program's table ``upstreams``. It is a variable or a fixed port::
+
+    [services.web.run.upstreams]
+    9000 = "orders"
+    CARTS_URL = "${CARTS:-http://carts.waypost}"
+
+An address normally names a service, and leads through the proxy. In the second line, that is only
+the *default* of the variable CARTS. If a machine sets CARTS to "https://carts.example.com", the
+upstream has an *outside* address, which bypasses the proxy.
 """
 
+from collections.abc import Collection, Container, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 
 from waypost._application import variables
-from waypost._application.local_upstreams import (
-    OutsideAddress,
-    expand_addresses,
-    find_outside_addresses,
-    upstream_arguments,
-)
+from waypost._application.env_file import read_env_file
 from waypost._application.options import (
     TIMED_OUT,
     OptionValues,
@@ -30,10 +41,12 @@ from waypost._application.programs import (
     option_texts,
     parse_texts,
 )
+from waypost._application.saved_variables import is_saved, read_saved
 from waypost._application.schedules import check_schedule
-from waypost._application.scope import Scope
+from waypost._application.upstreams import names_a_service, outside_host, services_of_upstreams
 from waypost._application.variables import Environment
 from waypost._protocol.native.applications import MACHINE_REPLICAS_MAX
+from waypost._proxy.outbound.upstreams import services_in
 from waypost.errors import Invalid
 
 _SHUTDOWN_S: Final = 5.0
@@ -43,6 +56,186 @@ With the default drain, the sum is about the 30 s that Kubernetes allows.
 """
 _EXIT_S: Final = 1.0
 """How long ``waypost run`` may take to send its last reports after a worker or a job has ended."""
+
+
+class Scope:
+    """A program and its variables, in three layers. A later layer wins over an earlier one.
+
+    1. ``from_env_file``: The variables that the table needs from the ``.env`` file.
+    2. ``environment``: The variables of the program's process.
+    3. ``added``: The variables that Waypost derives from the table, such as PWD.
+
+    Attributes:
+        values: The variables of all layers together.
+    """
+
+    def __init__(
+        self,
+        program: FileProgram,
+        from_env_file: dict[str, str],
+        environment: Environment,
+        added: Environment | None = None,
+    ) -> None:
+        self.program = program
+        self.from_env_file = from_env_file
+        self.environment = environment
+        self._added = added or {}
+        self.values = {**from_env_file, **environment, **self._added}
+
+    @classmethod
+    def load(cls, program: FileProgram, environment: Environment, names: Collection[str]) -> Self:
+        """Create a scope, and take those of the ``names`` from ``.env`` that are not set."""
+        missing = {name for name in names if name not in environment}
+        if not missing:
+            return cls(program, {}, environment)
+
+        if program.shipped:
+            in_file: Environment = program.shipped.variables
+        else:
+            read = read_saved if is_saved(program.env_file) else read_env_file
+            in_file = read(program.env_file, environment)
+        from_env_file = {name: in_file[name] for name in in_file if name in missing}
+        return cls(program, from_env_file, environment)
+
+    def adding(self, more: Environment) -> "Scope":
+        """Return a scope with further variables in its last layer."""
+        return Scope(self.program, self.from_env_file, self.environment, {**self._added, **more})
+
+    def adding_env_entries(self) -> "Scope":
+        """Return a scope that also has the entries of the table's ``env`` that can be expanded.
+
+        An entry is left out if it needs a variable that is not set. That is normal for an entry
+        that uses the variable of an upstream, because the upstreams are expanded afterward.
+        """
+        entries = dict[str, str]()
+        for name, text in self.program.table.env.items():
+            with suppress(Invalid):
+                entries[name] = variables.expanded(str(text), self.values | entries)
+        return self.adding(entries)
+
+    def expand(self, key: str, text: str) -> str:
+        """Replace the variables in the value of a key, or raise ``Invalid`` for that key."""
+        try:
+            return variables.expanded(text, self.values, self.program.env_name)
+        except Invalid as error:
+            raise self.program.invalid(key, error.message) from None
+
+    def origin_of(self, name: str) -> str:
+        """Return the place where a variable is set, for messages."""
+        if name in self.environment:
+            return "the environment"
+        return "env" if name in self.program.table.env else self.program.env_name
+
+
+class OutsideAddress(NamedTuple):
+    """An address that has replaced an upstream's default under ``.waypost``."""
+
+    variable: str
+    origin: str
+    """Where the variable is set, for messages."""
+    host: str
+    """The address's host, or "an unknown host". The rest may be a secret."""
+
+
+def outside_addresses(program: FileProgram, environment: Environment) -> dict[str, OutsideAddress]:
+    """Return the upstreams that bypass the proxy, by key. Other variables need not be set."""
+    scope = Scope.load(program, environment, program.variable_names)
+    return find_outside_addresses(scope.adding_env_entries())
+
+
+def find_outside_addresses(scope: Scope) -> dict[str, OutsideAddress]:
+    """Return the upstreams that bypass the proxy with the variables of a scope, by key."""
+    addresses = dict[str, OutsideAddress]()
+    for key, text in scope.program.table.upstreams.items():
+        for name in _replaceable_in(str(text)):
+            value = scope.values.get(name, "").strip()
+            host = outside_host(value) if value else ""
+            if host:
+                addresses[key] = OutsideAddress(name, scope.origin_of(name), host)
+                break
+    return addresses
+
+
+def replaceable_variables(program: FileProgram) -> list[str]:
+    """Return the variables that could replace an upstream's default with an outside address."""
+    names = set[str]()
+    for text in program.table.upstreams.values():
+        names.update(_replaceable_in(str(text)))
+    return sorted(names)
+
+
+def _replaceable_in(text: str) -> list[str]:
+    """Return the variables in a text whose default names a service."""
+    return [name for name, default in variables.references_in(text) if names_a_service(default)]
+
+
+def expand_addresses(scope: Scope) -> dict[str, str]:
+    """Return the address of each upstream, with its variables replaced."""
+    return {
+        key: scope.expand(f"upstreams.{key}", str(text))
+        for key, text in scope.program.table.upstreams.items()
+    }
+
+
+def upstream_arguments(
+    program: FileProgram, addresses: Mapping[str, str], outside: Container[str]
+) -> list[str]:
+    """Return the values of ``--upstream`` for the addresses that lead through the proxy.
+
+    A fixed port is written after its service, and a variable only by its name. For the module's
+    example, the result is ``["orders:9000", "CARTS_URL"]``.
+
+    Raises:
+        Invalid: An address is invalid.
+    """
+    _refuse_outside_fixed_ports(program, addresses, outside)
+    proxied = _select_proxied(program, addresses, outside)
+    _validate_addresses(program, proxied)
+
+    arguments = list[str]()
+    for key, address in proxied.items():
+        is_fixed_port = key.isdecimal()
+        arguments.append(f"{address}:{key}" if is_fixed_port else key)
+    return arguments
+
+
+def _refuse_outside_fixed_ports(
+    program: FileProgram, addresses: Mapping[str, str], outside: Container[str]
+) -> None:
+    for key in addresses:
+        if key.isdecimal() and key in outside:
+            message = "A fixed port leads only to a service. Pass the address in a variable."
+            raise program.invalid(f"upstreams.{key}", message)
+
+
+def _select_proxied(
+    program: FileProgram, addresses: Mapping[str, str], outside: Container[str]
+) -> dict[str, str]:
+    """Return the addresses that lead through the proxy.
+
+    A host and its port may be two consecutive keys, as in DB_HOST = "db.waypost" and
+    DB_PORT = "5432". The second key names no service, and is treated like the first.
+    """
+    proxied = dict[str, str]()
+    is_latest_host_proxied = True
+    for key, address in addresses.items():
+        has_host = bool(program.upstream_services[key])
+        if has_host:
+            # An outside address can be a list of hosts, some of which are still under .waypost.
+            is_latest_host_proxied = key not in outside or bool(services_in(address))
+        if is_latest_host_proxied:
+            proxied[key] = address
+    return proxied
+
+
+def _validate_addresses(program: FileProgram, proxied: Mapping[str, str]) -> None:
+    try:
+        services_of_upstreams(proxied)  # It raises for an address that it cannot parse.
+    except Invalid as error:
+        message = error.message
+        if "@" in proxied[error.field.removeprefix("upstreams.")]:
+            message += " In a password, write / ? # and spaces as %2F %3F %23 and %20."
+        raise program.invalid(error.field, message) from None
 
 
 class LocalProgram(FileProgram, frozen=True, kw_only=True):

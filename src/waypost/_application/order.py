@@ -12,7 +12,7 @@ All programs and services are identified by their full names, which include the 
 from collections.abc import Collection, Iterable, Mapping
 from graphlib import CycleError, TopologicalSorter
 
-from waypost._application.local_upstreams import outside_addresses
+from waypost._application.local_programs import outside_addresses
 from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment
 from waypost._protocol.access.identities import covers_service

@@ -2,18 +2,20 @@
 
 This module reads no variable, so a program's identity and grants are the same on every machine.
 It checks the constant values. ``local_programs`` adds and checks the values of one machine.
+
+The rules for the keys ``volumes`` and ``temporary``. This module performs no I/O.
 """
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path, PurePosixPath
 from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET
 
-from waypost._application import variables, writable_paths
+from waypost._application import variables
 from waypost._application.options import Option, validate_options
 from waypost._application.schedules import check_schedule
 from waypost._application.tables import (
@@ -33,6 +35,11 @@ from waypost.errors import Invalid
 from waypost.model import qualified, validate_service
 from waypost.model._names import written_name
 
+_NAME: Final = re.compile(r"[\w.-]+", re.ASCII)
+"""Matches a part of a path that means the same in a systemd unit, and on every system."""
+_PATH_CHARS_MAX: Final = 200
+"""A whole path becomes the name of one folder, which may have 255 bytes."""
+
 _COMMAND_PART: Final = re.compile(
     r"'[^']*'"  # Text in single quotes
     r'|"(?:\\.|[^"\\])*"'  # Text in double quotes
@@ -46,6 +53,61 @@ _UNKNOWN: Final = "00000"
 """Stands for a variable without a default. It is valid as a password, a path and a port."""
 
 ProgramKind = Literal["service", "worker", "job"]
+
+
+def keys_and_paths(table: RunTable) -> Iterator[tuple[str, str]]:
+    """Yield each path to which a program may write, with the key that names it."""
+    for path in table.volumes:
+        yield "volumes", path
+    for path in table.temporary:
+        yield "temporary", path
+
+
+def check_paths(table: RunTable) -> None:
+    """Raise ``Invalid`` unless all paths are below the file's folder, and none contains another."""
+    earlier = list[str]()
+    for key, path in keys_and_paths(table):
+        if not _is_plain(path):
+            raise Invalid(
+                f"{path!r} is not a plain path below the file's folder. Write one such as "
+                '"storage" or "public/uploads", without variables or a slash at either end.',
+                field=key,
+            )
+
+        for other in earlier:
+            if overlap(path, other):
+                raise Invalid(f"{path!r} overlaps with {other!r}. Remove one of them.", field=key)
+        earlier.append(path)
+
+
+def overlap(path: str, other: str) -> bool:
+    """Return True if two paths are equal, or if one is inside the other."""
+    first = PurePosixPath(path)
+    second = PurePosixPath(other)
+    return first.is_relative_to(second) or second.is_relative_to(first)
+
+
+def linked_volumes(own: Collection[str], tables: Iterable[RunTable]) -> list[str]:
+    """Return a program's volumes, and all volumes that are linked to them directly or indirectly.
+
+    Two volumes are linked if one program uses both. For example, if one table has the volumes a
+    and b, and another has b and c, then the result for a is a, b and c.
+    """
+    volume_sets = [set(table.volumes) for table in tables]
+
+    linked = set(own)
+    for _ in volume_sets:  # No chain is longer than the number of programs.
+        for volumes in volume_sets:
+            if volumes & linked:
+                linked |= volumes
+    return sorted(linked)
+
+
+def _is_plain(path: str) -> bool:
+    names = path.split("/")
+    if len(path) > _PATH_CHARS_MAX or "." in names or ".." in names:
+        return False
+    return all(_NAME.fullmatch(name) for name in names)
 
 
 class Shipped(msgspec.Struct, frozen=True):
@@ -174,7 +236,7 @@ def program_of(
     _check_variables(table)
     _check_env(table, kind)
     _check_calls(table)
-    writable_paths.check_paths(table)
+    check_paths(table)
 
     mtls = ""
     is_canary = False

@@ -18,7 +18,7 @@ from typing import Any, Final, Literal
 import click
 
 from waypost._application import differences
-from waypost._application.entries import table_of
+from waypost._application.entries import entry_text, line_text, table_of
 from waypost._application.environments import in_environment, refuse_ambient
 from waypost._application.files import (
     Configuration,
@@ -28,7 +28,6 @@ from waypost._application.files import (
     with_file,
 )
 from waypost._application.tables import TABLES, values_of
-from waypost._application.toml_text import entry_text, line_text
 from waypost._cli import exits, output
 from waypost._cli.client_calls import default_namespace, run
 from waypost._cli.options import (

@@ -16,7 +16,7 @@ import click
 import msgspec
 
 import waypost
-from waypost._application.toml_text import calls_text
+from waypost._application.entries import calls_text
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of

@@ -8,7 +8,7 @@ import click
 import msgspec
 
 import waypost
-from waypost._application.toml_text import calls_text
+from waypost._application.entries import calls_text
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import parse_local_time

@@ -29,7 +29,7 @@ from waypost._cli.machine_options import (
 )
 from waypost._cli.options import is_json_chosen, json_option, parse_local_time
 from waypost._deploy.connection import in_background
-from waypost._deploy.operate import journal
+from waypost._deploy.operate import log_reader
 from waypost._deploy.operate.channel import (
     Channel,
     Inventory,
@@ -168,7 +168,7 @@ def logs(
     Exit codes: 0 success, 1 unknown program, 3 the lines of a machine are missing.
     """
     if is_machine:
-        serve_standard_streams(journal.serve)
+        serve_standard_streams(log_reader.serve)
         return exits.OK
 
     if lines is None and since_ms is None:

@@ -20,8 +20,7 @@ import msgspec
 
 from waypost._decoding import UNDECODABLE
 from waypost._deploy import connection
-from waypost._deploy.connection import Connection, Dialect, Lost
-from waypost._deploy.greeting import greeting_for
+from waypost._deploy.connection import Connection, Dialect, Lost, greeting_for
 from waypost._deploy.shipping.receiver import Receiver
 from waypost._deploy.shipping.releases import Releases
 from waypost.errors import Invalid, Rejected, WaypostError

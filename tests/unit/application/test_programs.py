@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from waypost._application.files import read_configuration, read_program
-from waypost._application.local_programs import LocalProgram, on_this_machine
-from waypost._application.local_upstreams import outside_addresses
+from waypost._application.local_programs import LocalProgram, on_this_machine, outside_addresses
 from waypost._application.programs import FileProgram
 from waypost._cli.up.foreground import Foreground
 from waypost._cli.up.selection import Selection, select

@@ -10,7 +10,7 @@ from waypost._deploy.on_machine.accepted_programs import AcceptedPrograms
 from waypost._deploy.on_machine.installation import Installation
 from waypost._deploy.planning import coordinator, plan, recognition, record, record_writer
 from waypost._deploy.planning.fleet import Fleet
-from waypost._deploy.planning.release import Releaser
+from waypost._deploy.planning.procedures import Releaser
 from waypost._deploy.planning.schedule import Schedule
 from waypost._deploy.planning.step import Step
 from waypost._deploy.state import MachineState

@@ -22,7 +22,7 @@ from waypost._client import machine_tokens
 from waypost._deploy import systemctl, systemd_host
 from waypost._deploy.connection import Lost
 from waypost._deploy.messages import Outcome, Verdict
-from waypost._deploy.on_machine import accepted_programs, locks, machine, survey, trial_units
+from waypost._deploy.on_machine import accepted_programs, installation, locks, machine, survey
 from waypost._deploy.on_machine.machine import Machine
 from waypost._deploy.planning.context import Clock
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
@@ -466,7 +466,7 @@ class Fleet:
                 "TOKEN_FILE": _TokenFile(self),
                 "time": clock,
             },
-            trial_units: {"exact_version": lambda: self.build},
+            installation: {"exact_version": lambda: self.build},
             accepted_programs: {"exact_version": lambda: self.build},
             locks: {"time": clock},
             systemctl: {"time": clock},

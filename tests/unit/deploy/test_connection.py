@@ -18,8 +18,7 @@ import pytest
 
 from tests.support.waiting import TIMEOUT_S
 from waypost._deploy import connection, requests
-from waypost._deploy.connection import Connection
-from waypost._deploy.greeting import greeting_for
+from waypost._deploy.connection import Connection, greeting_for
 from waypost._deploy.messages import Beginning, Trial
 from waypost._deploy.on_machine.machine import Machine
 from waypost._deploy.operate import channel

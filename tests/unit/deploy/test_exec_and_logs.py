@@ -18,7 +18,7 @@ from tests.unit.deploy.tables import job, service, timer, worker
 from waypost._cli.machine_options import chosen_programs
 from waypost._deploy import systemd_host
 from waypost._deploy.connection import Connection, Lost
-from waypost._deploy.operate import journal
+from waypost._deploy.operate import log_reader
 from waypost._deploy.operate.channel import Channel, Heartbeat, LogLine, LogLines, LogQuery, Output
 from waypost._deploy.operate.inventory import (
     DeployedProgram,
@@ -26,7 +26,7 @@ from waypost._deploy.operate.inventory import (
     not_found,
     programs_on,
 )
-from waypost._deploy.operate.journal import LineFilter, entries_in
+from waypost._deploy.operate.log_reader import LineFilter, entries_in
 from waypost._deploy.operate.one_off_unit import start_command
 from waypost._deploy.operate.prefilter import prefilter
 from waypost.errors import Invalid, Rejected
@@ -229,10 +229,12 @@ def test_last_matches_are_found_if_journalctl_cannot_search(
     (tmp_path / "journalctl").chmod(0o755)
     monkeypatch.setitem(systemd_host.ENVIRONMENT, "PATH", str(tmp_path))
     query = LogQuery(Selection("", "api"), lines=1_000, pattern="Error")
-    monkeypatch.setattr(journal, "LineFilter", Mock(return_value=LineFilter(fleet.m1.root, query)))
+    monkeypatch.setattr(
+        log_reader, "LineFilter", Mock(return_value=LineFilter(fleet.m1.root, query))
+    )
     channel = Mock()
 
-    journal._send_lines(channel, query, ExitStack())  # pyright: ignore[reportPrivateUsage]
+    log_reader._send_lines(channel, query, ExitStack())  # pyright: ignore[reportPrivateUsage]
 
     *batches, _caught_up = (call.args[0] for call in channel.send.call_args_list)
     assert [line.text for batch in batches for line in batch.lines] == texts[1::2][-1_000:]

@@ -8,8 +8,7 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import is_rollback, may_run, record_of, started
 from tests.unit.deploy.tables import job, service, timer, worker
-from waypost._deploy.planning.record import repaired, with_success
-from waypost._deploy.planning.record_limits import bounded
+from waypost._deploy.planning.record import bounded, repaired, with_success
 from waypost._deploy.state import MachineState
 from waypost._protocol.native.applications import (
     RECORD_BYTES_MAX,

@@ -25,8 +25,8 @@ from waypost._application.files import read_configuration
 from waypost._client.admin import request_configuration
 from waypost._deploy import enforcement
 from waypost._deploy.messages import Outcome, Verdict
-from waypost._deploy.on_machine import entry_client
-from waypost._deploy.on_machine.registry import DeployRegistry
+from waypost._deploy.on_machine import registry_client as entry_client
+from waypost._deploy.on_machine.registry_client import DeployRegistry
 from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.health_checks import Check

@@ -15,7 +15,7 @@ from tests.unit.deploy.host import Host
 from tests.unit.deploy.tables import database, job, service
 from waypost._deploy import units
 from waypost._deploy.connection import Lost
-from waypost._deploy.on_machine import registry
+from waypost._deploy.on_machine import registry_client
 from waypost._deploy.planning import coordinator
 from waypost._deploy.planning.context import Clock
 from waypost._deploy.planning.coordinator import DeployOptions
@@ -107,7 +107,7 @@ class Team:
                 "find_operator_connection_string": lambda: "node",
                 "read_application": lambda *_: fleet.registry.read_record(),
             },
-            registry: {"secret_for": lambda *_: fleet.registry.key},
+            registry_client: {"secret_for": lambda *_: fleet.registry.key},
             build: dict.fromkeys(
                 ("end_leftover", "ensure_builder", "delete_cache"), lambda *_: None
             ),

@@ -7,7 +7,7 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import record_of
 from tests.unit.deploy.tables import database, service, worker
-from waypost._deploy.on_machine import unit_stopper
+from waypost._deploy.on_machine import installation
 
 
 @pytest.mark.parametrize(
@@ -110,8 +110,8 @@ def test_cleanup_after_an_interruption_shows_its_progress(
     fleet.release("r2", worker("mail"))
     fleet.after["start mail r2 m1"] = fleet.kill
     fleet.after["stop mail r2 m1"] = drain
-    monkeypatch.setattr(unit_stopper, "PROGRESS_S", 0.01)
-    monkeypatch.setattr(unit_stopper, "warn", warn)
+    monkeypatch.setattr(installation, "PROGRESS_S", 0.01)
+    monkeypatch.setattr(installation, "warn", warn)
 
     assert not fleet.deploy("r2")
 

@@ -23,7 +23,7 @@ import click
 
 from waypost._application.excerpts import excerpt_of
 from waypost._application.files import DEFAULT_FILE, read_configuration
-from waypost._application.local_upstreams import outside_addresses, replaceable_variables
+from waypost._application.local_programs import outside_addresses, replaceable_variables
 from waypost._application.program_checks import is_in_use
 from waypost._application.programs import FileProgram
 from waypost._cli import exits, output

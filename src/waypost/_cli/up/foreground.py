@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from waypost._application import variables
+from waypost._application.entries import line_text
 from waypost._application.local_programs import on_this_machine
 from waypost._application.programs import FileProgram, program_of
 from waypost._application.tables import JobTable
-from waypost._application.toml_text import line_text
 from waypost._cli.up.registry import DEVELOPER
 from waypost._cli.up.workspace import Workspace
 from waypost.errors import Invalid

@@ -4,8 +4,7 @@ import os
 
 from waypost._application import program_checks
 from waypost._application.files import Configuration
-from waypost._application.local_programs import LocalProgram
-from waypost._application.local_upstreams import outside_addresses
+from waypost._application.local_programs import LocalProgram, outside_addresses
 from waypost._application.order import callees_of, followed_services
 from waypost._application.programs import FileProgram
 from waypost._cli.up.selection import Selection

@@ -15,8 +15,7 @@ from typing import Final
 import msgspec
 
 from waypost._application.local_programs import LocalProgram
-from waypost._application.programs import FileProgram, variables_in
-from waypost._application.writable_paths import linked_volumes
+from waypost._application.programs import FileProgram, linked_volumes, variables_in
 
 _HASHED_BYTES_MAX: Final = 1 << 20
 """The size above which a file in a command is data, rather than a script or a configuration."""

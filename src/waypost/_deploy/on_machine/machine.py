@@ -35,10 +35,10 @@ from waypost._deploy.messages import (
     Trial,
     Verdict,
 )
-from waypost._deploy.on_machine import migration, unit_health
+from waypost._deploy.on_machine import accepted_programs, migration
 from waypost._deploy.on_machine.installation import Installation
 from waypost._deploy.on_machine.locks import ApplicationLock
-from waypost._deploy.on_machine.registry import DeployRegistry
+from waypost._deploy.on_machine.registry_client import DeployRegistry
 from waypost._deploy.on_machine.survey import ReleaseFolder, read_release
 from waypost._deploy.state import STATE_NAME
 from waypost._net.operator_socket import find_operator_connection_string
@@ -229,11 +229,11 @@ class Machine:
 
     def fault(self, name: str) -> str:
         """Return what is wrong with a program's replicas, such as "keeps restarting", or ""."""
-        return unit_health.fault(self._installation.files, name)
+        return accepted_programs.fault(self._installation.files, name)
 
     def is_starting(self, name: str) -> bool:
         """Return True if a replica has only just started, and has not crashed since."""
-        return unit_health.is_starting(self._installation.files, name)
+        return accepted_programs.is_starting(self._installation.files, name)
 
     def crashes(self, names: list[str]) -> dict[str, str]:
         """Return how each program has crashed since this deploy has accepted it, or ""."""
@@ -241,7 +241,7 @@ class Machine:
 
     def ongoing_runs(self, name: str) -> list[OngoingRun]:
         """Return the running processes of a job, in any version."""
-        return unit_health.ongoing_runs(self._installation.files, name)
+        return accepted_programs.ongoing_runs(self._installation.files, name)
 
     def folders(self) -> list[str]:
         """Return the release folders that are still in use, so that the user must keep them."""

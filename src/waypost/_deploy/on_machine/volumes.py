@@ -23,8 +23,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
-from waypost._application.programs import FileProgram
-from waypost._application.writable_paths import keys_and_paths, linked_volumes, overlap
+from waypost._application.programs import FileProgram, keys_and_paths, linked_volumes, overlap
 from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units

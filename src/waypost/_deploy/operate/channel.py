@@ -26,8 +26,7 @@ import msgspec
 
 from waypost._decoding import UNDECODABLE
 from waypost._deploy import connection, systemd_host
-from waypost._deploy.connection import Connection, Dialect
-from waypost._deploy.greeting import greeting_for
+from waypost._deploy.connection import Connection, Dialect, greeting_for
 from waypost._deploy.operate.inventory import DeployedProgram, Selection, programs_on
 from waypost.errors import Rejected, WaypostError
 

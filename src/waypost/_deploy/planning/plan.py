@@ -28,8 +28,7 @@ from waypost._deploy.planning.record import (
     is_superseded,
     with_success,
 )
-from waypost._deploy.planning.step import Step
-from waypost._deploy.planning.step_order import release_order, rollback_order
+from waypost._deploy.planning.step import Step, release_order, rollback_order
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     RecordedProgram,

@@ -16,7 +16,7 @@ from waypost._application.variables import SHIPPED_ENV_FILE, env_file_name, expa
 from waypost._client.admin import read_application
 from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._deploy import systemd_host
-from waypost._deploy.on_machine import registry
+from waypost._deploy.on_machine import registry_client
 from waypost._deploy.on_machine.machine import TOKEN_FILE, VERSION_KEY_PURPOSE, Machine
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.shipping import build
@@ -106,7 +106,8 @@ class Receiver(Machine):
             state=state,
             copy=self._state.record_copy(),
             unfinished=msgspec.json.decode(mark, type=Unfinished | None),
-            key=self._state.key() or registry.secret_for(server, VERSION_KEY_PURPOSE, self._source),
+            key=self._state.key()
+            or registry_client.secret_for(server, VERSION_KEY_PURPOSE, self._source),
         )
 
     def mark_unfinished(self, unfinished: Unfinished | None) -> None:

@@ -13,20 +13,41 @@ entries makes them the source's only entries. A deploy applies these sets:
 
 In between, the deploy asks for verdicts on its new versions. A *rollout* gives a service's new
 version a growing share of the calls, and compares this *canary* with the old version.
+
+Reads and replaces an application's entries in the registry, as an admin.
+
+An *entry* is one declaration of the application's file, such as a service or an identity. The
+registry stores each entry under a *source*, which is the application's name.
+
+Refuses a release that conflicts with the state of the registry.
+
+An *entry* is one declaration of the application's file, such as a service or an identity. The
+registry stores each entry under a *source*, which is the application's name.
 """
 
+import asyncio
 import hmac
+import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from typing import Final, Literal
 
 from msgspec.structs import replace
 
 import waypost
 from waypost._application import differences
+from waypost._application.environments import in_environment
+from waypost._application.files import (
+    DEFAULT_FILE,
+    Configuration,
+    with_file,
+    without_options_of_apply,
+)
 from waypost._client.admin import (
     read_application,
     read_members,
     read_status,
+    request_configuration,
     request_protection,
     write_application,
 )
@@ -34,8 +55,7 @@ from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._deploy.messages import Outcome, Verdict
-from waypost._deploy.on_machine import registry_checks, rollouts, stages, verdicts
-from waypost._deploy.on_machine.entry_client import EntryClient
+from waypost._deploy.on_machine import rollouts, stages
 from waypost._deploy.on_machine.stages import Entries
 from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._protocol.access.connection_string import parse_connection_string
@@ -44,12 +64,170 @@ from waypost._protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,
     Departure,
+    environment_of,
     identity_of,
 )
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._protocol.native.commands import Apply
+from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._protocol.native.declarations import NAMED_KINDS, DeclaredService
 from waypost._protocol.native.diagnostics import RecentCalls
-from waypost.errors import Rejected, Unavailable, UnknownRollout, UnknownService, WaypostError
+from waypost._protocol.routing.readiness import ReadyRequest
+from waypost.errors import (
+    Denied,
+    Invalid,
+    Rejected,
+    Unavailable,
+    UnknownRollout,
+    UnknownService,
+    WaypostError,
+)
 from waypost.model._names import qualified
+
+_IN_USE_S: Final = 5.0
+"""How long a removal is retried, because the registry may still count a program that has ended."""
+_POLL_S: Final = 1.0
+"""The pause between two requests during that wait, which lasts several seconds."""
+
+
+class EntryClient:
+    """Sends the configuration requests for a release's source."""
+
+    def __init__(self, server: str, release: ReleaseFolder) -> None:
+        self._server = server
+        self._release = release
+
+    async def export(self) -> ConfigurationResult:
+        """Return the entries of all sources, in all namespaces."""
+        return await request_configuration(self._server, ConfigurationRequest("export", Apply("")))
+
+    def own_entries(self, exported: ConfigurationResult) -> Entries:
+        """Return those of the exported entries that belong to this application's source."""
+        stored = exported.stored.entries()
+
+        entries: Entries = {}
+        for change in exported.changes:
+            if change.owner and change.owner.name == self._release.source:
+                entries[change.key] = stored[change.key]
+        return entries
+
+    async def diff(self, entries: Entries) -> ConfigurationResult:
+        """Return the changes that ``apply`` would make."""
+        return await self._send("diff", entries)
+
+    async def apply(self, entries: Entries) -> ConfigurationResult:
+        """Make ``entries`` the source's only entries."""
+        return await self._send("apply", entries)
+
+    async def apply_with_retries(self, entries: Entries) -> None:
+        """Apply entries that take access away, and retry for a while if the registry refuses."""
+        deadline_s = time.monotonic() + _IN_USE_S
+        while time.monotonic() < deadline_s:
+            with suppress(Rejected):
+                await self.apply(entries)
+                return
+            await asyncio.sleep(_POLL_S)
+
+        await self.apply(entries)
+
+    async def remove_all_anyway(self) -> None:
+        """Remove all entries of the source, even those that clients still use."""
+        request = ConfigurationRequest("apply", self.command({}), anyway=True)
+        await request_configuration(self._server, request)
+
+    async def _send(
+        self, action: Literal["apply", "diff"], entries: Entries
+    ) -> ConfigurationResult:
+        request = ConfigurationRequest(action, self.command(entries))
+        try:
+            return await request_configuration(self._server, request)
+        except Rejected as error:
+            refusal = without_options_of_apply(error, apply_command_line(self._release))
+            raise with_file(refusal, self._release.configuration.entries) from None
+        except (Denied, Invalid) as error:
+            raise with_file(error, self._release.configuration.entries) from None
+
+    def command(self, entries: Entries) -> Apply:
+        """Return the command that makes ``entries`` the source's only entries."""
+        header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
+        return header.with_entries(entries)
+
+
+def apply_command_line(release: ReleaseFolder) -> str:
+    """Return the shell command with which an admin applies a release's file by hand."""
+    command = f"waypost apply {release.path / DEFAULT_FILE}"
+    environment = environment_of(release.source)
+    return f"{command} --namespace {environment}" if environment else command
+
+
+def refuse_foreign_names(release: ReleaseFolder, difference: ConfigurationResult) -> None:
+    """Raise ``Rejected`` if another source has a program's entry, even an equal one."""
+    declared_names = release.declared_names.values()
+    identities = release.identities.values()
+
+    for change in difference.changes:
+        is_of_program = change.name in declared_names and change.kind in NAMED_KINDS
+        is_identity = change.name in identities and change.kind == "identities"
+        if change.owner is None or not (is_of_program or is_identity):
+            continue
+
+        if change.owner.name != release.source:
+            place = release.configuration.entries[change.key].place
+            raise Rejected(
+                f"{place}: The name belongs to {change.owner.name!r}, and two applications "
+                "cannot share a program. Rename it, or give this file a namespace. To move it "
+                "here, first deploy that application without its table, or end it with "
+                "'waypost deploy --remove'. If that file is only applied, run "
+                f"'{apply_command_line(release)} --take-over'."
+            )
+
+
+def refuse_access_to_environments(release: ReleaseFolder, exported: ConfigurationResult) -> None:
+    """Raise ``Invalid`` if production would get a grant for a deployed environment.
+
+    An *environment* is a copy of the application under a derived source, such as "shop.staging".
+    """
+    sources = {change.owner.name for change in exported.changes if change.owner}
+    for source in sorted(sources):
+        environment = environment_of(source)
+        application = source.removesuffix(f".{environment}")
+        if application == release.source:
+            _require_separation(release.configuration, environment)
+
+
+def _require_separation(production: Configuration, environment: str) -> None:
+    """Raise ``Invalid`` if a file would connect production with an environment.
+
+    The conversion of the file for that environment makes this check.
+    """
+    in_environment(production, environment)
+
+
+async def refuse_enforced_mtls(server: str, service: str) -> None:
+    """Raise ``Rejected`` if a service that would start without mutual TLS needs it."""
+    protection = await request_protection(server, ProtectionRequest(service))
+    if protection.setting == "enforced":
+        raise Rejected(
+            f"The registry enforces mutual TLS for {service}, but this release does not use "
+            'it. Add mtls = "enforced" to the file, or run '
+            f"'waypost mtls {service} --back'."
+        )
+
+
+async def refuse_rejected(
+    registry: "waypost.Registry", name: str, service: str, versions: Sequence[str]
+) -> None:
+    """Raise ``Rejected`` if the registry has rejected one of some versions of a service.
+
+    ``name`` is the service's name in the application's file, and ``service`` that in the registry.
+    """
+    for version in versions:
+        readiness = await core_of(registry).readiness(ReadyRequest(service, version))
+        if readiness.state == "rejected":
+            raise Rejected(
+                f"{name} {version} was rejected before. Deploy a new release, or add "
+                "--now to skip all canaries. For a second canary, first run "
+                f"'waypost rollout {service} --to {version} --no-wait'."
+            )
 
 
 def secret_for(server: str, purpose: str, source: str) -> str:
@@ -98,19 +276,19 @@ class DeployRegistry:
             The lines that describe the changes of the registry.
         """
         difference = await self._client.diff(self._file_entries)
-        registry_checks.refuse_foreign_names(self._release, difference)
+        refuse_foreign_names(self._release, difference)
 
         exported = await self._client.export()
-        registry_checks.refuse_access_to_environments(self._release, exported)
+        refuse_access_to_environments(self._release, exported)
 
         self._stored_entries = self._client.own_entries(exported)
         for name in without_mtls:
-            await registry_checks.refuse_enforced_mtls(self._server, self._declared_names[name])
+            await refuse_enforced_mtls(self._server, self._declared_names[name])
 
         async with self._connect() as registry:
             for name, versions in rejected_versions.items():
                 service = self._declared_names[name]
-                await registry_checks.refuse_rejected(registry, name, service, versions)
+                await refuse_rejected(registry, name, service, versions)
 
         command = self._client.command(self._file_entries)
         return list(differences.as_lines(command, difference, is_done=False))
@@ -189,8 +367,8 @@ class DeployRegistry:
         service = self._declared_names[name]
         try:
             async with self._connect() as registry:
-                verdict = await verdicts.verdict_on(registry, service, version, ids)
-                loopback = await verdicts.loopback_host(registry, service, ids)
+                verdict = await rollouts.verdict_on(registry, service, version, ids)
+                loopback = await rollouts.loopback_host(registry, service, ids)
                 return replace(verdict, loopback=loopback)
         except Unavailable as error:
             return Verdict("unknown", f"The registry is unavailable. {error.message}")
@@ -199,7 +377,7 @@ class DeployRegistry:
         """Return a service's latest calls, or None if the node is unavailable or too old."""
         try:
             async with self._connect() as registry:
-                return await verdicts.recent_calls(registry, self._declared_names[name])
+                return await rollouts.recent_calls(registry, self._declared_names[name])
         except WaypostError:
             return None
 
@@ -226,7 +404,7 @@ class DeployRegistry:
         await self._client.apply(entries)
 
         # The deploy of another application may have taken a name since the check.
-        registry_checks.refuse_foreign_names(self._release, await self._client.diff(entries))
+        refuse_foreign_names(self._release, await self._client.diff(entries))
         await self._enforce_new_services()
 
     async def _enforce_new_services(self) -> None:
