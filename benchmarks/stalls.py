@@ -244,7 +244,7 @@ def main(*shapes: str) -> None:
         print(f"audit log: the longest iteration {runner.run(audit_stall_ms(Path(name))):.0f} ms")
     for shape in shapes or SHAPES:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.get_loop().call_soon(Collector, lambda: 0)
+            runner.get_loop().call_soon(lambda: Collector(lambda: 0).start())
             found = runner.run(stalls(shape, COUNT, longest_stall_ms))
         print(
             f"{shape}: {len(found)} operations, the longest iteration {max(found.values()):.0f} ms"

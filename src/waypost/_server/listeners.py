@@ -30,7 +30,7 @@ from waypost._server.transport.port import NativePort
 from waypost.errors import Unavailable
 
 if TYPE_CHECKING:
-    from waypost._server.api.http_server.dispatcher import AnyApi
+    from waypost._server.api.http_server.app import AnyApi
     from waypost._server.api.http_server.server import HttpServer
 
 _L = TypeVar("_L", bound="Listener")

@@ -165,7 +165,7 @@ async def test_learner_that_reaches_only_followers_gives_up_its_clients(
         engine = cluster.up["d"].node.engine
 
         def send_unless_to_leader(link: PeerLink, kind: int, body: bytes) -> bool:
-            is_cut = link._owner is learner and link.nid == engine.leader_nid
+            is_cut = link._manager is learner and link.nid == engine.leader_nid
             return not is_cut and send(link, kind, body)
 
         monkeypatch.setattr(PeerLink, "send", send_unless_to_leader)

@@ -446,7 +446,7 @@ async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     _warn_of_ignored_options(server, is_insecure=is_insecure)
     await _print_ready(server, data_dir)
     connections = server.registry.connection_tracker.present
-    Collector(lambda: len(connections))  # It registers itself with the scheduler.
+    Collector(lambda: len(connections)).start()
     notify_systemd("READY=1")
 
     await stopping.wait()

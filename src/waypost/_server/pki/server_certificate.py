@@ -70,7 +70,7 @@ class ServedCertificate(msgspec.Struct, frozen=True, gc=False):
         return f"ServedCertificate(ends_s={self.ends_s})"
 
 
-class Source(Protocol):
+class Supplier(Protocol):
     """A provider of server certificates."""
 
     def newest(self, current: ServedCertificate | None, now_s: float) -> ServedCertificate:
@@ -164,19 +164,19 @@ class UsersFiles:
 class ServerCertificate:
     """The current server certificate and its TLS contexts."""
 
-    def __init__(self, source: Source, now: Callable[[], float] = time.time) -> None:
+    def __init__(self, supplier: Supplier, now: Callable[[], float] = time.time) -> None:
         """Load the first certificate.
 
         Raises:
-            Invalid: The source has no usable certificate.
+            Invalid: The supplier has no usable certificate.
         """
-        self._source = source
+        self._supplier = supplier
         self._now = now
         self._refreshed_s = now()
         self._last_error = ""
         self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
         """The cached contexts, by ALPN name and by whether ``prepare`` was applied to them."""
-        self._use(source.newest(None, self._refreshed_s))
+        self._use(supplier.newest(None, self._refreshed_s))
 
     def current(self) -> ServedCertificate:
         """Return the certificate for new connections, after checking for a newer one if due."""
@@ -243,9 +243,9 @@ class ServerCertificate:
         self._current = certificate
 
     def _take_newest(self, current: ServedCertificate | None) -> None:
-        """Switch to the source's newest certificate. Passing None forces a new one."""
+        """Switch to the supplier's newest certificate. Passing None forces a new one."""
         try:
-            newest = self._source.newest(current, self._now())
+            newest = self._supplier.newest(current, self._now())
             if newest is not current:
                 self._use(newest)
                 log.info("New TLS connections now use a new certificate.")

@@ -100,7 +100,7 @@ class _FullCollection(NamedTuple):
 
 
 class Collector:
-    """Collects the garbage of the running event loop, once it has been created."""
+    """Collects the garbage of the running event loop."""
 
     def __init__(self, connections: Callable[[], int]) -> None:
         """``connections`` returns the number of open connections."""
@@ -113,6 +113,9 @@ class Collector:
         self._last_full = _FullCollection(
             blocks_left=sys.getallocatedblocks(), cpu_s=0.0, ended_at_s=monotonic()
         )
+
+    def start(self) -> None:
+        """Collect from now on, whenever the scheduler measures the CPU time."""
         scheduler().stall_meter.on_measured = self._collect_if_due
 
     def _collect_if_due(self, cpu_s: float) -> None:

@@ -59,7 +59,7 @@ backoff, to avoid a busy loop.
 """
 
 
-class LinkOwner(Protocol):
+class LinkManager(Protocol):
     """The object that authenticates a link's peer and receives the link's events."""
 
     me: PeerHello
@@ -99,11 +99,11 @@ class PeerLink(asyncio.Protocol):
     messages, wait until the connection is lost, and back off.
     """
 
-    def __init__(self, owner: LinkOwner, nid: int, address: str) -> None:
+    def __init__(self, manager: LinkManager, nid: int, address: str) -> None:
         self.nid = nid
         """The peer's node id."""
         self.address = address
-        self._owner = owner
+        self._manager = manager
         self._loop = asyncio.get_running_loop()
 
         # The current connection, or the current attempt to connect
@@ -155,19 +155,19 @@ class PeerLink(asyncio.Protocol):
             self._log_failure(str(error) or "Timed out.")
             if self._may_have_exited and getattr(error, "errno", 0) == errno.ECONNREFUSED:
                 self._may_have_exited = False
-                self._owner.link_refused(self)
+                self._manager.link_refused(self)
             return False
 
         connected_at = self._loop.time()
         await self._lost.wait()
         self.is_up = False
         self._may_have_exited = True
-        self._owner.link_down(self)
+        self._manager.link_down(self)
         return self._loop.time() - connected_at > STABLE_S
 
     async def _back_off(self, failures: int) -> None:
         """Wait before the next attempt to connect. ``connect_now`` ends the wait early."""
-        wait_ms = RECONNECT.wait_ms(failures, 0.5 + self._owner.random())
+        wait_ms = RECONNECT.wait_ms(failures, 0.5 + self._manager.random())
         with contextlib.suppress(TimeoutError):
             # Avoid wait_for, which in Python 3.11 can swallow the cancellation of this task.
             async with asyncio.timeout(wait_ms / 1000):
@@ -182,15 +182,15 @@ class PeerLink(asyncio.Protocol):
 
         addresses = await server_names().resolve(host)
         async with asyncio.timeout(CONNECT_S):
-            options = self._owner.dial_options(self.nid)
+            options = self._manager.dial_options(self.nid)
             transport = await connect_to_any(self, addresses, port, **options)
 
         async with asyncio.timeout(CONNECT_S):
             if transport.is_closing():
                 raise ConnectionResetError("The peer closed the connection.")
             self.credentials = peer_credentials(transport)
-            self._owner.require_current_secret(self.credentials)
-            hello = msgspec.structs.replace(self._owner.me, wants=self.nid)
+            self._manager.require_current_secret(self.credentials)
+            hello = msgspec.structs.replace(self._manager.me, wants=self.nid)
             transport.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
             welcome = await self._welcomed
 
@@ -200,11 +200,11 @@ class PeerLink(asyncio.Protocol):
                 f"({welcome.nid:08x}).",
                 field="nid",
             )
-        self._owner.require_peer(self.nid, self.credentials)
+        self._manager.require_peer(self.nid, self.credentials)
 
         self._logged_failure = ""
         self.is_up = True
-        self._owner.link_up(self)
+        self._manager.link_up(self)
 
     def _log_failure(self, why: str) -> None:
         if why != self._logged_failure:
@@ -286,7 +286,7 @@ class PeerLink(asyncio.Protocol):
                 elif kind == wire.FAULT:
                     fault = wire.decode_fault(body)
                     error = Invalid(fault.message, field=fault.field)
-                    self._owner.handshake_rejected(error)
+                    self._manager.handshake_rejected(error)
                     self._welcomed.set_exception(error)
         except (Invalid, ProtocolViolation, *UNDECODABLE):
             self.abort()

@@ -57,68 +57,12 @@ The timeout is long enough to tolerate short process or network pauses.
 """
 
 
-def check_hello(
-    hello: PeerHello, me: PeerHello, has_other_process: Callable[[PeerHello], bool]
-) -> None:
-    """Reject a peer of another cluster, a misdirected connection, or a duplicate node id.
-
-    Args:
-        hello: The peer's handshake message.
-        me: This node's handshake message.
-        has_other_process: Returns whether another running process is already connected with the
-            peer's node id.
-
-    Raises:
-        Invalid: The peer must be rejected.
-    """
-    who = f"Peer {hello.name!r} at {hello.address or 'an unknown address'}"
-    if hello.cluster != me.cluster or hello.lineage != me.lineage:
-        raise Invalid(
-            f"{who} belongs to cluster {hello.cluster} (lineage {hello.lineage:x}), but this "
-            f"is cluster {me.cluster} (lineage {me.lineage:x}). Check the "
-            "addresses, or empty the peer's data directory so that it can join.",
-            field="cluster",
-        )
-
-    if hello.wants not in (0, me.nid):  # 0 means that the peer names no node.
-        # The peer meant to connect to a different node. Reject the connection, because
-        # accepting it would replace the peer's existing connection to this node.
-        raise Invalid(
-            f"{who} tried to reach node {hello.wants:08x}, but this address now belongs to "
-            f"node {me.name!r} ({me.nid:08x}).",
-            field=WANTS,
-        )
-
-    is_other_process_alive = has_other_process(hello)
-    if hello.nid == me.nid or is_other_process_alive:
-        raise Invalid(
-            f"{who} has the same node id ({hello.nid:08x}) as another running process, "
-            "possibly because a data directory was copied. Stop one of the two and empty its "
-            "data directory.",
-            field="nid",
-        )
-
-
-def refuse(transport: asyncio.Transport, error: WaypostError) -> None:
+def _refuse(transport: asyncio.Transport, error: WaypostError) -> None:
     """Send an error and close the connection."""
     fault = wire.Fault(error.code, error.message, getattr(error, "field", ""))
     transport.set_protocol(asyncio.Protocol())
     transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
     transport.close()
-
-
-class RefusalLog:
-    """Logs why peers were rejected, without repeating a recent reason."""
-
-    def __init__(self) -> None:
-        self._recent_messages: deque[str] = deque(maxlen=_REFUSALS_MAX)
-
-    def log_if_new(self, error: WaypostError) -> None:
-        # It is normal for a peer to look for the node that had this address before.
-        is_usual = getattr(error, "field", "") == WANTS
-        if not is_usual and error.message not in self._recent_messages:
-            self._recent_messages.append(error.message)
-            log.error("Rejected a peer connection. %s", error.message)
 
 
 class PeerListener(FrameListener, Protocol):
@@ -185,7 +129,7 @@ class Peers:
         self._clock = clock
         self._random = random
         self._loop = asyncio.get_running_loop()
-        self._refusals = RefusalLog()
+        self._logged_refusals: deque[str] = deque(maxlen=_REFUSALS_MAX)
         self._is_closing = False
 
         self._wanted: dict[int, str] = {}
@@ -348,17 +292,53 @@ class Peers:
                 peer_frames.decode_peer_hello(body), key=credentials.key
             )
             self._listener.validate_peer(hello.nid, credentials.key)
-            check_hello(hello, self.me, self._has_other_process)
+            self._check_hello(hello)
         except UNDECODABLE as error:
             message = with_cause("The peer's hello message is malformed", error)
-            refuse(transport, Invalid(message, field="hello"))
+            _refuse(transport, Invalid(message, field="hello"))
             return
         except WaypostError as error:
-            self._refusals.log_if_new(error)
-            refuse(transport, error)
+            self._log_refusal(error)
+            _refuse(transport, error)
             return
 
         self._welcome(hello, credentials, transport)
+
+    def _check_hello(self, hello: PeerHello) -> None:
+        """Reject a peer of another cluster, a misdirected connection, or a duplicate node id."""
+        me = self.me
+        who = f"Peer {hello.name!r} at {hello.address or 'an unknown address'}"
+        if hello.cluster != me.cluster or hello.lineage != me.lineage:
+            raise Invalid(
+                f"{who} belongs to cluster {hello.cluster} (lineage {hello.lineage:x}), but this "
+                f"is cluster {me.cluster} (lineage {me.lineage:x}). Check the "
+                "addresses, or empty the peer's data directory so that it can join.",
+                field="cluster",
+            )
+
+        if hello.wants not in (0, me.nid):  # 0 means that the peer names no node.
+            # The peer meant to connect to a different node. Reject the connection, because
+            # accepting it would replace the peer's existing connection to this node.
+            raise Invalid(
+                f"{who} tried to reach node {hello.wants:08x}, but this address now belongs to "
+                f"node {me.name!r} ({me.nid:08x}).",
+                field=WANTS,
+            )
+
+        if hello.nid == me.nid or self._has_other_process(hello):
+            raise Invalid(
+                f"{who} has the same node id ({hello.nid:08x}) as another running process, "
+                "possibly because a data directory was copied. Stop one of the two and empty its "
+                "data directory.",
+                field="nid",
+            )
+
+    def _log_refusal(self, error: WaypostError) -> None:
+        # It is normal for a peer to look for the node that had this address before.
+        is_usual = getattr(error, "field", "") == WANTS
+        if not is_usual and error.message not in self._logged_refusals:
+            self._logged_refusals.append(error.message)
+            log.error("Rejected a peer connection. %s", error.message)
 
     def _has_other_process(self, hello: PeerHello) -> bool:
         """Return True if another running process is connected with the node id in ``hello``."""

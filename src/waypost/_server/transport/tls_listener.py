@@ -100,7 +100,7 @@ The type is not verified, so it is only used to select a queue for the handshake
 """
 
 
-def has_disconnected(client: socket.socket) -> bool:
+def _has_disconnected(client: socket.socket) -> bool:
     """Return True if the client has disconnected.
 
     A handshake with a disconnected client would waste CPU time and delay the other queued clients,
@@ -113,7 +113,7 @@ def has_disconnected(client: socket.socket) -> bool:
     return bool(poll.poll(0))
 
 
-async def peek(client: socket.socket, size: int, until_s: float) -> bytes:
+async def _peek(client: socket.socket, size: int, until_s: float) -> bytes:
     """Wait for the first ``size`` bytes from a client, and return them without consuming them."""
     data = _peek_now(client, size)
     if data is not None:
@@ -363,7 +363,7 @@ class TlsListener:
             client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
             until_s = self._loop.time() + BEGIN_S
-            head = await peek(client, _RECORD_HEAD_BYTES, until_s)
+            head = await _peek(client, _RECORD_HEAD_BYTES, until_s)
             context = None
             if head.startswith(_TLS):
                 queue = await self._wait_for_turn(client, network, head, until_s)
@@ -394,13 +394,13 @@ class TlsListener:
         # handshakes at the same time.
         record_bytes = int.from_bytes(head[3:], "big")  # The length follows the type and version.
         client_hello_size = _RECORD_HEAD_BYTES + record_bytes
-        rank = self._rank(await peek(client, client_hello_size, until_s))
+        rank = self._rank(await _peek(client, client_hello_size, until_s))
 
         queue = self._queue_of_nodes if rank == "node" else self._queue
         if not queue.admit():
             lane = (network, rank)
             async with asyncio.timeout(QUEUED_S):
-                await queue.wait(lane, lambda: has_disconnected(client))
+                await queue.wait(lane, lambda: _has_disconnected(client))
         return queue
 
 

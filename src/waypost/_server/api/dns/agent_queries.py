@@ -6,7 +6,6 @@ each query, and gets a new copy if the answer has changed.
 """
 
 import asyncio
-from collections.abc import Callable
 
 import msgspec
 
@@ -40,15 +39,12 @@ class AgentQueries:
         large: LargeQueries,
         upstream: Upstream,
         counts: DnsMetrics,
-        owner_of: Callable[[tuple[str, ...]], str],
     ) -> None:
-        """``owner_of`` returns the identity that has registered some services."""
         self._registry = registry
         self._replies = replies
         self._large = large
         self._upstream = upstream
         self._counts = counts
-        self._owner_of = owner_of
 
     async def answer(self, request: AgentQuery, sender: str, scope: DnsScope | None) -> AgentReply:
         """Return the reply to an agent's query, and the complete answer if the agent lacks it.
@@ -73,10 +69,10 @@ class AgentQueries:
         counts = self._counts.by_tcp if request.over_tcp else self._counts.by_udp
         counts.count(reply)
 
-        source = self._source_of(reply, lookup, request, scope)
-        if source is None:
+        kept = self._answer_behind(reply, lookup, request, scope)
+        if kept is None:
             return AgentReply(reply, revision)
-        answer, digest = source
+        answer, digest = kept
         # A target in the registry's domains changes with the catalog and the grants, and the
         # answer's digest does not show that.
         has_internal_target = isinstance(lookup, Alias) and self._replies.is_internal(lookup)
@@ -99,7 +95,7 @@ class AgentQueries:
                 if digest == request.digest:
                     return AgentReply(reply, revision, digest=digest)
 
-        owner = self._owner_of(answer.services)
+        owner = self._upstream.owner_of(answer.services)
         copy = msgspec.msgpack.encode(AnswerCopy(answer, self._replies.recursion, targets))
         return AgentReply(reply, revision, digest=digest, copy=copy, owner=owner)
 
@@ -112,7 +108,7 @@ class AgentQueries:
         )
         return await replies.get()
 
-    def _source_of(
+    def _answer_behind(
         self, reply: bytes, lookup: QueryResult, request: AgentQuery, scope: DnsScope | None
     ) -> tuple[ZoneAnswer, bytes] | None:
         """Return the answer behind a reply and its digest, or None if an agent may not keep it."""
@@ -125,4 +121,4 @@ class AgentQueries:
 
         if isinstance(lookup, Alias):
             return lookup.answer, digest_of(lookup.answer)
-        return self._replies.source_of(request.query, request.over_tcp, scope)
+        return self._replies.answer_of(request.query, request.over_tcp, scope)

@@ -225,15 +225,15 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
     records: list[bytes] = []
     at = end
     for _ in range(min(count, TARGET_RECORDS_MAX)):
-        owner = _read_name(reply, at)
-        if owner is None:
+        parsed = _read_name(reply, at)
+        if parsed is None:
             return []
-        owner_name, owner_end = owner
-        begin = owner_end + _RECORD_TAIL.size
+        name, name_end = parsed
+        begin = name_end + _RECORD_TAIL.size
         if begin > len(reply):
             return []
 
-        kind, rr_class, ttl_s, length = _RECORD_TAIL.unpack_from(reply, owner_end)
+        kind, rr_class, ttl_s, length = _RECORD_TAIL.unpack_from(reply, name_end)
         at = begin + length
         if at > len(reply):
             return []
@@ -247,7 +247,7 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
 
         is_address = _ADDRESS_BYTES.get(kind) == length
         if rr_class == IN and (kind == CNAME or is_address):
-            records.append(write_record(owner_name, kind, ttl_s, data))
+            records.append(write_record(name, kind, ttl_s, data))
 
     return records
 

@@ -224,27 +224,27 @@ def write_name(labels: Labels) -> bytes:
     return b"".join(bytes((len(label),)) + label for label in labels) + b"\x00"
 
 
-def write_record(owner: bytes, kind: int, ttl_s: int, data: bytes) -> bytes:
-    """Encode a resource record. ``owner`` is a name in wire format."""
-    return owner + _RECORD_TAIL.pack(kind, IN, ttl_s, len(data)) + data
+def write_record(name: bytes, kind: int, ttl_s: int, data: bytes) -> bytes:
+    """Encode a resource record. ``name`` is in wire format."""
+    return name + _RECORD_TAIL.pack(kind, IN, ttl_s, len(data)) + data
 
 
 def write_soa(
-    owner: bytes,
+    name: bytes,
     ttl_s: int,
     primary: bytes,
     mailbox: bytes,
     numbers: tuple[int, int, int, int, int],
 ) -> bytes:
     """Encode an SOA record. ``numbers`` is (serial, refresh, retry, expire, minimum)."""
-    return write_record(owner, SOA, ttl_s, primary + mailbox + struct.pack("!IIIII", *numbers))
+    return write_record(name, SOA, ttl_s, primary + mailbox + struct.pack("!IIIII", *numbers))
 
 
 def write_srv(
-    owner: bytes, ttl_s: int, priority: int, weight: int, port: int, target: bytes
+    name: bytes, ttl_s: int, priority: int, weight: int, port: int, target: bytes
 ) -> bytes:
     """Encode an SRV record."""
-    return write_record(owner, SRV, ttl_s, struct.pack("!HHH", priority, weight, port) + target)
+    return write_record(name, SRV, ttl_s, struct.pack("!HHH", priority, weight, port) + target)
 
 
 def write_texts(text: bytes) -> bytes:

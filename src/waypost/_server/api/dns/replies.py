@@ -196,7 +196,7 @@ class Replies:
         dated = DatedAnswer(answer, self.cache.stamp(answer.services))
         return self._build_reply(data, question, over_tcp, scope, dated)
 
-    def source_of(
+    def answer_of(
         self, data: bytes, over_tcp: bool, scope: DnsScope | None
     ) -> tuple[ZoneAnswer, bytes] | None:
         """Return the answer and its digest for a query that ``reply`` has just answered."""

@@ -48,7 +48,7 @@ from waypost._server.api.dns.replies import (
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.tcp import DnsConnection
 from waypost._server.api.dns.udp import Address, Datagrams, ReplyRate, Send
-from waypost._server.api.dns.upstream import AliasTargets, Upstream
+from waypost._server.api.dns.upstream import Upstream
 from waypost._server.api.dns.zone import Zone
 from waypost._server.registry.auth.dns_needs import is_dns_local_only
 from waypost._server.registry.namespaces import DnsScope, scope_of_node
@@ -183,12 +183,11 @@ class DnsServer:
         self._tasks: set[asyncio.Task[None]] = set()
 
         self._large = LargeQueries(self._replies, self._tasks)
-        targets = AliasTargets(self._replies, self._large, forwarder, self._counts)
         self._upstream = Upstream(
-            forwarder, targets, self._replies, self._counts, self._tasks, self._owner_of
+            forwarder, self._replies, self._large, self._counts, self._tasks, self._owner_of
         )
         self.agent_queries = AgentQueries(
-            registry, self._replies, self._large, self._upstream, self._counts, self._owner_of
+            registry, self._replies, self._large, self._upstream, self._counts
         )
 
     def _note_unknown(self, services: tuple[str, ...]) -> None:

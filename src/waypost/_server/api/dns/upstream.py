@@ -80,20 +80,128 @@ class Completion(NamedTuple):
     """The services that the records depend on."""
 
 
-class AliasTargets:
-    """Resolves the targets of CNAME records."""
+class Upstream:
+    """Decides which lookups may go upstream, and builds their replies."""
 
     def __init__(
-        self, replies: Replies, large: LargeQueries, forwarder: Forwarder, counts: DnsMetrics
+        self,
+        forwarder: Forwarder,
+        replies: Replies,
+        large: LargeQueries,
+        counts: DnsMetrics,
+        tasks: set[asyncio.Task[None]],
+        owner_of: Callable[[tuple[str, ...]], str],
     ) -> None:
-        self._replies = replies
-        self._large = large
+        """Create the client.
+
+        Each forwarded query is in ``tasks`` while it runs. ``owner_of`` returns the identity that
+        has registered some services. The queries for their targets count toward its limit.
+        """
         self._forwarder = forwarder
-        self._counts = counts
         # The health checks have their own threads, so that DNS clients cannot delay them.
         self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=LookupShares())
+        self._large = large
+        self._replies = replies
+        self._counts = counts
+        self._tasks = tasks
+        self.owner_of = owner_of
 
-    async def complete(self, alias: Alias, *, over_tcp: bool) -> Completion | None:
+    def may_resolve(self, lookup: Question | Alias, sender: str) -> bool:
+        """Return False if a lookup must be refused. Everyone may resolve a registered name."""
+        if isinstance(lookup, Alias):
+            return True
+        return bool(self._forwarder.servers) and lookup.wants_recursion and may_forward_for(sender)
+
+    def owner_of_target(self, lookup: Question | Alias) -> str:
+        """Return the identity that registered an alias's service, or "" for a plain question."""
+        return self.owner_of(lookup.answer.services) if isinstance(lookup, Alias) else ""
+
+    def answer(
+        self, data: bytes, lookup: Question | Alias, sender: str, send: Send, *, over_tcp: bool
+    ) -> None:
+        """Resolve a lookup in a task, or reply at once if it must not go upstream."""
+        question = lookup.question if isinstance(lookup, Alias) else lookup
+        if not self.may_resolve(lookup, sender):
+            send(self._replies.refuse(data, question, REFUSED))
+            return
+
+        release = self._forwarder.reserve(sender, self.owner_of_target(lookup))
+        if release is None:  # Too many queries are waiting for the upstream servers.
+            send(self._replies.refuse(data, question, SERVFAIL))
+            return
+
+        if isinstance(lookup, Alias):
+            pending = self._answer_alias(data, lookup, send, over_tcp=over_tcp)
+        else:
+            self._counts.forwarded += 1
+            pending = self._answer_question(data, lookup, send, over_tcp=over_tcp)
+
+        task = asyncio.get_running_loop().create_task(pending)
+        task.add_done_callback(lambda _: release())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _answer_question(
+        self, data: bytes, question: Question, send: Send, *, over_tcp: bool
+    ) -> None:
+        """Forward the client's query, and send the upstream reply."""
+        reply = await self._forwarder.forward(data, question.end, over_tcp=over_tcp)
+        if reply is None:
+            send(self._replies.refuse(data, question, SERVFAIL))
+        elif over_tcp or len(reply) <= PAYLOAD_MAX:
+            send(as_ours(reply))
+        else:
+            send(write_truncated(as_ours(reply)))
+
+    async def _answer_alias(self, data: bytes, alias: Alias, send: Send, *, over_tcp: bool) -> None:
+        """Resolve the alias's target, and send the CNAME record with the target's records."""
+        ACCOUNT.set(self.owner_of_target(alias))  # The owners share the resolver's threads.
+        found = await self._complete(alias, over_tcp=over_tcp)
+        if found is None:
+            # The target may exist, so report a temporary failure.
+            send(self._replies.refuse(data, alias.question, SERVFAIL))
+            return
+
+        send(
+            self._replies.finish_alias(
+                data, alias, found.records, over_tcp=over_tcp, is_cut=found.is_cut
+            )
+        )
+
+    async def resolve_targets(self, chosen: Alias, sender: str) -> dict[bytes, Completion]:
+        """Resolve a weighted sample of all CNAME records in the answer that ``chosen`` is from.
+
+        An agent stores the result with its copy of the answer, to serve it during an outage.
+
+        The keys are the encoded CNAME records. Targets that cannot be resolved in time are omitted.
+        """
+        owner = self.owner_of_target(chosen)
+        targets = dict[bytes, Completion]()
+
+        async def resolve(record: bytes) -> None:
+            release = self._forwarder.reserve(sender, owner)
+            if release is None:
+                return
+
+            ACCOUNT.set(owner)
+            alias = structs.replace(chosen, record=record)
+            try:
+                async with asyncio.timeout(_TARGETS_S):
+                    # The copy also serves TCP, so it needs more records than fit in a datagram.
+                    over_tcp = self._replies.is_internal(alias)
+                    found = await self._complete(alias, over_tcp=over_tcp)
+                    if found is not None and found.is_known:
+                        targets[record] = found
+            except TimeoutError:
+                pass
+            finally:
+                release()
+
+        sample = put_in_order(chosen.answer.items, random)[:_TARGETS_MAX]
+        await asyncio.gather(*(resolve(item.record) for item in sample))
+        return targets
+
+    async def _complete(self, alias: Alias, *, over_tcp: bool) -> Completion | None:
         """Return the records of an alias's target, or None if the reply must be SERVFAIL.
 
         A target that does not exist, or that the client may not see, has no records.
@@ -157,123 +265,3 @@ class AliasTargets:
                 if isinstance(address, bytes) and address_kind(address) == kind
             ]
         )
-
-
-class Upstream:
-    """Decides which lookups may go upstream, and builds their replies."""
-
-    def __init__(
-        self,
-        forwarder: Forwarder,
-        targets: AliasTargets,
-        replies: Replies,
-        counts: DnsMetrics,
-        tasks: set[asyncio.Task[None]],
-        owner_of: Callable[[tuple[str, ...]], str],
-    ) -> None:
-        """Create the client.
-
-        Each forwarded query is in ``tasks`` while it runs. ``owner_of`` returns the identity that
-        has registered some services. The queries for their targets count toward its limit.
-        """
-        self._forwarder = forwarder
-        self._targets = targets
-        self._replies = replies
-        self._counts = counts
-        self._tasks = tasks
-        self._owner_of = owner_of
-
-    def may_resolve(self, lookup: Question | Alias, sender: str) -> bool:
-        """Return False if a lookup must be refused. Everyone may resolve a registered name."""
-        if isinstance(lookup, Alias):
-            return True
-        return bool(self._forwarder.servers) and lookup.wants_recursion and may_forward_for(sender)
-
-    def owner_of_target(self, lookup: Question | Alias) -> str:
-        """Return the identity that registered an alias's service, or "" for a plain question."""
-        return self._owner_of(lookup.answer.services) if isinstance(lookup, Alias) else ""
-
-    def answer(
-        self, data: bytes, lookup: Question | Alias, sender: str, send: Send, *, over_tcp: bool
-    ) -> None:
-        """Resolve a lookup in a task, or reply at once if it must not go upstream."""
-        question = lookup.question if isinstance(lookup, Alias) else lookup
-        if not self.may_resolve(lookup, sender):
-            send(self._replies.refuse(data, question, REFUSED))
-            return
-
-        release = self._forwarder.reserve(sender, self.owner_of_target(lookup))
-        if release is None:  # Too many queries are waiting for the upstream servers.
-            send(self._replies.refuse(data, question, SERVFAIL))
-            return
-
-        if isinstance(lookup, Alias):
-            pending = self._answer_alias(data, lookup, send, over_tcp=over_tcp)
-        else:
-            self._counts.forwarded += 1
-            pending = self._answer_question(data, lookup, send, over_tcp=over_tcp)
-
-        task = asyncio.get_running_loop().create_task(pending)
-        task.add_done_callback(lambda _: release())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _answer_question(
-        self, data: bytes, question: Question, send: Send, *, over_tcp: bool
-    ) -> None:
-        """Forward the client's query, and send the upstream reply."""
-        reply = await self._forwarder.forward(data, question.end, over_tcp=over_tcp)
-        if reply is None:
-            send(self._replies.refuse(data, question, SERVFAIL))
-        elif over_tcp or len(reply) <= PAYLOAD_MAX:
-            send(as_ours(reply))
-        else:
-            send(write_truncated(as_ours(reply)))
-
-    async def _answer_alias(self, data: bytes, alias: Alias, send: Send, *, over_tcp: bool) -> None:
-        """Resolve the alias's target, and send the CNAME record with the target's records."""
-        ACCOUNT.set(self.owner_of_target(alias))  # The owners share the resolver's threads.
-        found = await self._targets.complete(alias, over_tcp=over_tcp)
-        if found is None:
-            # The target may exist, so report a temporary failure.
-            send(self._replies.refuse(data, alias.question, SERVFAIL))
-            return
-
-        send(
-            self._replies.finish_alias(
-                data, alias, found.records, over_tcp=over_tcp, is_cut=found.is_cut
-            )
-        )
-
-    async def resolve_targets(self, chosen: Alias, sender: str) -> dict[bytes, Completion]:
-        """Resolve a weighted sample of all CNAME records in the answer that ``chosen`` is from.
-
-        An agent stores the result with its copy of the answer, to serve it during an outage.
-
-        The keys are the encoded CNAME records. Targets that cannot be resolved in time are omitted.
-        """
-        owner = self.owner_of_target(chosen)
-        targets = dict[bytes, Completion]()
-
-        async def resolve(record: bytes) -> None:
-            release = self._forwarder.reserve(sender, owner)
-            if release is None:
-                return
-
-            ACCOUNT.set(owner)
-            alias = structs.replace(chosen, record=record)
-            try:
-                async with asyncio.timeout(_TARGETS_S):
-                    # The copy also serves TCP, so it needs more records than fit in a datagram.
-                    over_tcp = self._replies.is_internal(alias)
-                    found = await self._targets.complete(alias, over_tcp=over_tcp)
-                    if found is not None and found.is_known:
-                        targets[record] = found
-            except TimeoutError:
-                pass
-            finally:
-                release()
-
-        sample = put_in_order(chosen.answer.items, random)[:_TARGETS_MAX]
-        await asyncio.gather(*(resolve(item.record) for item in sample))
-        return targets

@@ -427,10 +427,10 @@ class Zone:
             # Reverse lookup names are outside the zone, so omit the SOA record.
             return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
 
-        owner = pointer_to(question.offset_of(domain_label_count))
+        domain = pointer_to(question.offset_of(domain_label_count))
         return ZoneAnswer(
             code,
-            authority=self._soa(owner),
+            authority=self._soa(domain),
             services=services,
             depends_on_all=depends_on_all,
         )
@@ -454,7 +454,7 @@ class Zone:
 
         return self._positive(question, items, depends_on_all=True)
 
-    def _soa(self, owner: bytes) -> bytes:
+    def _soa(self, domain: bytes) -> bytes:
         """Encode the SOA record.
 
         The serial number is the catalog revision modulo 2**32. RFC 1982 allows serial numbers to
@@ -463,7 +463,7 @@ class Zone:
         ttl_s = self._settings.ttl_s
         serial = self._catalog.revision & 0xFFFFFFFF
         numbers = (serial, _REFRESH_S, _RETRY_S, _EXPIRE_S, ttl_s)
-        return write_soa(owner, ttl_s, b"\x02ns" + owner, b"\x0ahostmaster" + owner, numbers)
+        return write_soa(domain, ttl_s, b"\x02ns" + domain, b"\x0ahostmaster" + domain, numbers)
 
     def _node(self, question: Question, name: str, scope: DnsScope | None) -> ZoneAnswer:
         """Answer with a machine's addresses, and with its metadata as TXT records."""

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, Generic, Protocol, Self, TypeVar
+from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 import msgspec
 
@@ -218,6 +218,9 @@ class HttpApi(ABC, Generic[_Route]):
     @abstractmethod
     def unknown_route(self, path: str) -> WaypostError:
         """Return the error to raise for an unknown path."""
+
+
+AnyApi = HttpApi[Any]
 
 
 class DisabledApi(HttpApi[AnyRoute]):

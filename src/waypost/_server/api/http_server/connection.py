@@ -35,8 +35,6 @@ from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.request import ClientGone, HttpClient, Request
 from waypost._server.api.http_server.request_reader import (
     CHUNK_BYTES,
-    InputMemory,
-    InputQueue,
     RequestReader,
 )
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
@@ -130,8 +128,6 @@ class HttpConnection(asyncio.Protocol):
         # Input
         self._arrived = b""
         """The input that was received in this iteration of the event loop."""
-        self._input = InputQueue(self._requests)
-        self._memory: InputMemory
         self._reader: RequestReader
         self._is_deferred = False
         """True while ``_continue`` is waiting for a time slice."""
@@ -158,21 +154,12 @@ class HttpConnection(asyncio.Protocol):
             agent=self._agent,
         )
 
-        self._input.attach(self._transport)
-        self._memory = InputMemory(
-            self._client, self._requests, self._input, self.output, self._refuse_input
-        )
         self._reader = RequestReader(
-            self,
-            self._client,
-            self._requests,
-            self._input,
-            self._memory,
-            self._connections.repeated,
+            self, self._transport, self._client, self._requests, self._connections.repeated
         )
 
         self._peer = client_info.address, client_info.is_exposed
-        client_info.try_refuse_request = self._refuse_input
+        client_info.try_refuse_request = self.refuse_input
         self._network = self._dispatcher.connection_tracker.accounts.network_of(client_info.address)
 
         # For an agent's connection, ``HttpServer.accept_tunnel`` has already made room.
@@ -186,8 +173,8 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._take_arrived()
-        self._input.is_discarding = True
-        self._input.chunks.clear()
+        self._reader.is_discarding = True
+        self._reader.chunks.clear()
         self._scheduler.call(self._release, Priority.INPUT)
 
     def eof_received(self) -> bool:
@@ -226,7 +213,6 @@ class HttpConnection(asyncio.Protocol):
         self._requests.clear()
         self._client.info.try_refuse_request = None
         self._reader.close()
-        self._memory.close()
         self.output.close()
         self._connections.remove(self)
 
@@ -250,7 +236,7 @@ class HttpConnection(asyncio.Protocol):
         the same address then cannot get the connection evicted.
         """
         is_running = False
-        if self._requests and not self.output.is_full and not self._input.is_discarding:
+        if self._requests and not self.output.is_full and not self._reader.is_discarding:
             # A request does not run while its body is arriving, or while its handler only waits.
             first = self._requests[0]
             is_running = first.is_complete and not first.is_held_back
@@ -295,8 +281,8 @@ class HttpConnection(asyncio.Protocol):
         try:
             if not data:
                 return
-            is_small_and_next = len(data) <= CHUNK_BYTES and not self._input.chunks
-            if self._input.is_discarding or (is_small_and_next and self._scheduler.has_time()):
+            is_small_and_next = len(data) <= CHUNK_BYTES and not self._reader.chunks
+            if self._reader.is_discarding or (is_small_and_next and self._scheduler.has_time()):
                 self._reader.parse(data)
             else:
                 self._parse_later(data)
@@ -306,7 +292,7 @@ class HttpConnection(asyncio.Protocol):
             raise
 
     def _parse_later(self, data: bytes) -> None:
-        self._input.add(data)
+        self._reader.queue(data)
         has_earlier_work = self._reader.is_in_request or self._requests or self._is_deferred
         if not has_earlier_work:
             self.note_activity()  # A request that waits for its turn must not be evicted first.
@@ -319,14 +305,14 @@ class HttpConnection(asyncio.Protocol):
         self._is_deferred = True
         account = ""
         if self._operator is None:
-            account = self._dispatcher.account_of(self._input.next_token(), self._client.address)
+            account = self._dispatcher.account_of(self._reader.next_token(), self._client.address)
         self._waiting_account = account
 
         # With a valid token, the connection moves to the ``idle_group`` of the token's tenant.
         is_noted = self in self._connections.changed
         if not is_noted and account and not is_address(account):
             self.note_activity()
-        self._scheduler.defer(self._continue, self._input.next_priority(), account)
+        self._scheduler.defer(self._continue, self._reader.next_priority(), account)
 
     def _continue(self) -> None:
         """Handle the requests and the input that were left over from an earlier slice."""
@@ -335,13 +321,13 @@ class HttpConnection(asyncio.Protocol):
             self.process_pending()
 
         # Parse until a second request has to wait. A closing connection discards all its input.
-        while self._input.chunks and (len(self._requests) < 2 or self._input.is_discarding):
-            self._reader.parse(self._input.chunks.popleft())
+        while self._reader.chunks and (len(self._requests) < 2 or self._reader.is_discarding):
+            self._reader.parse(self._reader.chunks.popleft())
             if not self._scheduler.has_time():
                 break
 
         needs_follow_up = (
-            self._input.chunks or self._input.is_reading_paused or self._memory.held_bytes
+            self._reader.chunks or self._reader.is_reading_paused or self._reader.held_bytes
         )
         if not needs_follow_up:
             return  # There is nothing to resume, and the reader has counted the input.
@@ -349,9 +335,9 @@ class HttpConnection(asyncio.Protocol):
         has_backlog = len(self._requests) > 1
         receiving = self._reader.receiving
         has_full_body = receiving is not None and receiving.is_full
-        if self._input.is_discarding or not (has_backlog or has_full_body):
+        if self._reader.is_discarding or not (has_backlog or has_full_body):
             self.resume_reading()
-        self._memory.recount()
+        self._reader.count_memory()
 
     # Handling requests
 
@@ -366,7 +352,7 @@ class HttpConnection(asyncio.Protocol):
 
         self._is_processing = True
         try:
-            while self._requests and not self.output.is_full and not self._input.is_discarding:
+            while self._requests and not self.output.is_full and not self._reader.is_discarding:
                 request = self._requests[0]
                 if request.task is not None:
                     break
@@ -380,15 +366,15 @@ class HttpConnection(asyncio.Protocol):
         if self._requests:
             self._count_toward_principal()  # The first request has to wait for something.
             if len(self._requests) > 1:
-                self._input.pause_reading()
-                self._memory.recount()
+                self._reader.pause_reading()
+                self._reader.count_memory()
 
     def _process(self, request: Request) -> None:
         """Respond to a request from a cache, or start its task, or wait for a future."""
-        was_holding = self._memory.held_bytes > 0
+        was_holding = self._reader.held_bytes > 0
         if was_holding:
             # Authentication may change whose limit applies, so count the input again afterward.
-            self._memory.release()
+            self._reader.release_memory()
 
         response = None if request.head.has_body else self._dispatcher.at_once(request)
         if response is None:
@@ -405,11 +391,11 @@ class HttpConnection(asyncio.Protocol):
             response.add_done_callback(self._end_wait)
 
         if was_holding:
-            self._memory.recount()
+            self._reader.count_memory()
 
     def _end_wait(self, _: object) -> None:
         """Handle the first request again, now that the future from ``at_once`` is done."""
-        if self._input.is_discarding:
+        if self._reader.is_discarding:
             return
         self._requests[0].task = None
         self.resume_reading()
@@ -418,8 +404,8 @@ class HttpConnection(asyncio.Protocol):
     def completed(self, request: Request) -> None:
         """Finish the current request, and close the connection if it was the last one."""
         self._requests.popleft()
-        if self._memory.held_bytes:
-            self._memory.release()
+        if self._reader.held_bytes:
+            self._reader.release_memory()
         if not self.output.is_full:  # An unread response still counts toward its principal.
             self._forget_principal()
         if not request.keeps_alive:
@@ -434,7 +420,7 @@ class HttpConnection(asyncio.Protocol):
         if not request.is_over:
             self._finish_interrupted(request)
 
-        if self._input.chunks or self._input.is_reading_paused:
+        if self._reader.chunks or self._reader.is_reading_paused:
             self.resume_reading()
         if self._requests:
             self.process_pending()
@@ -445,7 +431,7 @@ class HttpConnection(asyncio.Protocol):
         The request is restarted or gets an error response where that is possible. If the connection
         just closed, nginx would stop using this node for all of its clients.
         """
-        if self._input.is_discarding and not request.is_responding:
+        if self._reader.is_discarding and not request.is_responding:
             return  # ``_begin_close`` closes the connection. Aborting it could destroy a refusal.
 
         if request.is_revoked and request.can_be_repeated:
@@ -454,12 +440,12 @@ class HttpConnection(asyncio.Protocol):
             self._requests[0] = again
             again.keeps_alive = request.keeps_alive
             again.is_repeated = True
-            self._memory.release()
+            self._reader.release_memory()
             self._forget_principal()
         elif request.is_responding or (self._agent is not None and request.is_revoked):
             # An error cannot follow a partial response. An agent needs no error, because it knows
             # which requests it may repeat.
-            self._input.is_discarding = True
+            self._reader.is_discarding = True
             self.abort()
         elif request.can_be_refused:
             self._send_error(503, "The request was interrupted. Try again.")
@@ -485,7 +471,7 @@ class HttpConnection(asyncio.Protocol):
             if self.output.is_full:
                 self.abort()  # The client is not reading, so an error would not reach it.
             else:
-                self._refuse_input(error.message)
+                self.refuse_input(error.message)
         self.note_activity()
 
     def _forget_principal(self) -> None:
@@ -515,19 +501,19 @@ class HttpConnection(asyncio.Protocol):
 
     def pause_reading(self) -> None:
         """Stop reading from the socket."""
-        self._input.pause_reading()
+        self._reader.pause_reading()
 
     def resume_reading(self) -> None:
         """Continue with the unparsed input, or read from the socket if there is none."""
-        if self._input.chunks:
+        if self._reader.chunks:
             self._defer()
-        elif self._input.is_reading_paused:
-            self._input.resume_reading()
+        elif self._reader.is_reading_paused:
+            self._reader.resume_reading()
 
     # Closing
     #
     # ``close`` and ``evict`` end a connection that is not in use, and ``refuse`` and
-    # ``_refuse_input`` end one with an error response. The transport itself is closed gracefully by
+    # ``refuse_input`` end one with an error response. The transport itself is closed gracefully by
     # ``_begin_close``, or at once by ``abort``.
 
     def close(self) -> None:
@@ -539,7 +525,7 @@ class HttpConnection(asyncio.Protocol):
             return
         if self._agent is None:
             self._transport.close()
-        elif not self._input.is_discarding:
+        elif not self._reader.is_discarding:
             self.output.send_now([_RETRY_RESPONSE])
             self._begin_close(may_be_sending=True)
 
@@ -550,25 +536,25 @@ class HttpConnection(asyncio.Protocol):
             self.close()  # An agent closes its side at once.
             return
 
-        if self._requests or self._input.chunks:
-            self._refuse_input()
-        self._input.is_discarding = True
+        if self._requests or self._reader.chunks:
+            self.refuse_input()
+        self._reader.is_discarding = True
         self.abort()
 
-    def _refuse_input(self, why: str = _DISPLACED) -> bool:
+    def refuse_input(self, why: str = _DISPLACED) -> bool:
         """Refuse the input that is unfinished or waiting, and close the connection.
 
         Return True if the connection is closing. It stays open if its only input is a request that
         may already have had an effect, such as a running write, which needs its response.
         """
-        if self._input.is_discarding:
+        if self._reader.is_discarding:
             return True
 
         has_only_one_request = len(self._requests) == 1 and not self._reader.has_unfinished_head
         must_finish = has_only_one_request and not self._requests[0].can_be_refused
         if not must_finish:
             self.refuse(429, why)
-        return self._input.is_discarding
+        return self._reader.is_discarding
 
     def refuse(self, status: int, why: str) -> None:
         """Send a plain-text error response and close the connection.
@@ -612,7 +598,7 @@ class HttpConnection(asyncio.Protocol):
         self.output.flush()
         expects_input = self._reader.is_in_request or may_be_sending
 
-        self._input.is_discarding = True
+        self._reader.is_discarding = True
         self.note_activity()
         self._reader.forget_head()
         for request in self._requests:

@@ -23,7 +23,7 @@ from collections.abc import Collection, Mapping, Sequence
 from html import escape
 from ipaddress import ip_network
 from time import perf_counter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -31,12 +31,17 @@ from msgspec.structs import replace
 from waypost._net.ip import read_address
 from waypost._protocol.access.credentials import AuthMode
 from waypost._protocol.access.identities import Grants
-from waypost._server.api.http_server.app import AtOnce, HttpApi
+from waypost._server.api.http_server.app import AnyApi, AtOnce
 from waypost._server.api.http_server.errors import headers_of, status_of
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.api.http_server.responses import TEXT, BufferedResponse
-from waypost._server.api.http_server.tokens import TOKEN_HEADER, query_token, sent_token
+from waypost._server.api.http_server.tokens import (
+    CONSOLE_HEADER,
+    TOKEN_HEADER,
+    query_token,
+    sent_token,
+)
 from waypost._server.api.http_server.validation import sender_of
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
@@ -49,16 +54,10 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
 
-CONSOLE_HEADER: Final = "x-waypost-console"
-"""The header that the console adds to its requests. Pages of other origins cannot send it.
-
-The proxy of ``waypost ui`` sends the value "proxy". It forwards no cookie, so it cannot log in.
-"""
 _NAVIGATION: Final = "text/html,application/xhtml+xml"
 """The start of the Accept header of a page load. Java's HTTP client also lists text/html first."""
 
-AnyApi = HttpApi[Any]
-HEALTH_PATHS: Final = ("/healthz", "/readyz")
+_HEALTH_PATHS: Final = ("/healthz", "/readyz")
 """The paths of the liveness and readiness probes, which need no token."""
 FILTERED_APIS_MAX: Final = 2_048
 """The maximum number of cached API objects that are filtered for a specific identity.
@@ -71,7 +70,7 @@ _PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "via")
 log = logging.getLogger("waypost.api.http")
 
 
-def refusal_page(request: Request, error: WaypostError) -> BufferedResponse | None:
+def _refusal_page(request: Request, error: WaypostError) -> BufferedResponse | None:
     """Return an error as a web page, or None unless a browser wants to display the response."""
     if not request.headers.get("accept", "").startswith(_NAVIGATION):
         return None
@@ -91,7 +90,7 @@ def refusal_page(request: Request, error: WaypostError) -> BufferedResponse | No
     )
 
 
-class Access(msgspec.Struct, frozen=True):
+class _Access(msgspec.Struct, frozen=True):
     """The result of authenticating a request."""
 
     principal: Principal | None
@@ -112,137 +111,6 @@ class _FilteredApi(NamedTuple):
     api: AnyApi
     principal: Principal
     """The API's own copy of the principal, which does not belong to any one request."""
-
-
-class Authenticator:
-    """Authenticates the requests on a node's HTTP port."""
-
-    def __init__(self, registry: NodeRegistry, hosts: Hosts) -> None:
-        """Requests without a token are rejected unless ``hosts`` allows their Host header."""
-        self._registry = registry
-        self._hosts = hosts
-        self.mode: AuthMode = "open"
-        self._filtered: dict[tuple[str, AnyApi], _FilteredApi] = {}
-        """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
-        self._access_version = 0
-        """A number that changes with the mode and with any identity."""
-
-    def set_mode(self, mode: AuthMode) -> None:
-        """Set the mode, and invalidate the caches. Also call this if an identity changes."""
-        self.mode = mode
-        self._access_version += 1
-        self._filtered.clear()
-
-    def authenticate(
-        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes] = ()
-    ) -> Access:
-        """Authenticate a request, and set its namespace and its connection's principal.
-
-        ``token_hashes`` are the credentials of a login, if the client has one. Raise an error if
-        the credentials or the Host header are rejected.
-
-        Most clients send the same token header with every request, so each connection caches its
-        latest result.
-        """
-        client = request.client
-        headers = request.headers
-        query = request.query_string
-
-        # The key has everything that the result of an ordinary request depends on.
-        cache_key = (
-            self._access_version,
-            api,
-            headers.get("authorization"),
-            headers.get(TOKEN_HEADER),
-            CONSOLE_HEADER in headers,
-            None if client.agent is None else client.agent.default,
-        )
-        bypasses_cache = (
-            token_hashes
-            or client.is_forwarded
-            or request.path in HEALTH_PATHS
-            or (query and query_token(query))
-        )
-
-        cached_key, cached_access = client.cached
-        if not bypasses_cache and cache_key == cached_key:
-            access: Access = cached_access
-            client.info.principal = access.principal
-            request.namespace = access.namespace
-            return access
-
-        access = self._check_credentials(request, api, token_hashes)
-
-        # The exact type excludes the subclass ``OperatorPrincipal``. An operator's token depends on
-        # the cluster secret, whose changes ``_access_version`` does not track.
-        is_cacheable = type(access.principal) is Principal and access.principal.has_token
-        if is_cacheable and not bypasses_cache and not client.info.insecure_reason:
-            client.cached = cache_key, access
-        return access
-
-    def _check_credentials(
-        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
-    ) -> Access:
-        """Authenticate a request without the connection's cache, and set its namespace."""
-        principal = self._principal_of(request, api, token_hashes)
-        request.namespace = self.namespace_of(request, principal)
-        grants = None if principal is None else principal.identity.grants
-        account = identity_account(principal)
-
-        api_principal = None
-        if principal is not None and principal.is_limited:
-            api, api_principal = self._filtered_for(principal, api)
-        return Access(principal, grants, account, request.namespace, api, api_principal)
-
-    def _principal_of(
-        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
-    ) -> Principal | None:
-        """Check the credentials and the Host header. Return None if no principal is needed."""
-        client = request.client
-        headers = request.headers
-        principal = client.operator
-        info = client.info
-
-        if principal is None and self.mode != "open" and request.path not in HEALTH_PATHS:
-            # A relayed request must not get permissions because of the address that it comes from.
-            direct_sender = sender_of(client.address, headers)  # It is "" for a relayed request.
-            is_direct = direct_sender and self._hosts.is_fixed(headers)
-            info.is_relayed = client.agent is not None or not is_direct
-            token = api.token_of(request, is_enforced=self.mode == "enforced")
-            principal = info.authenticate(token, token_hashes)
-
-        # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
-        # token, because an attacker's web page cannot obtain a token.
-        if principal is None or not principal.has_token:
-            self._hosts.check(headers)
-        return principal
-
-    def namespace_of(self, request: Request, principal: Principal | None) -> str:
-        """Return the default namespace of a request. The console uses only full names."""
-        agent = request.client.agent
-        identities = self._registry.node.catalog.identities
-        if CONSOLE_HEADER in request.headers:
-            return ""
-
-        token = ""
-        if principal is None and identities.by_token_hash:
-            # Without authentication, a token still selects its namespace. It grants nothing here,
-            # so it is accepted in the query as well as in the headers.
-            token = query_token(request.query_string) or sent_token(request.headers)
-        return default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
-
-    def _filtered_for(self, principal: Principal, api: AnyApi) -> _FilteredApi:
-        """Return the API as a principal may see it. The result is cached per identity."""
-        key = principal.identity.name, api
-        filtered = self._filtered.get(key)
-        if filtered is None:
-            if len(self._filtered) >= FILTERED_APIS_MAX:
-                self._filtered.clear()
-            api_principal = principal.copy()
-            view = self._registry.view(api_principal)
-            filtered = _FilteredApi(api.filtered_for(view), api_principal)
-            self._filtered[key] = filtered
-        return filtered
 
 
 class Proxies:
@@ -308,11 +176,15 @@ class ApiDispatcher:
         self._main = main
         self.mounted = mounted
         self._hosts = hosts
-        self._authenticator = Authenticator(registry, hosts)
         self._proxies = proxies or Proxies()
         self.connection_tracker = registry.connection_tracker
 
-        self._in_progress: dict[Request, Access] = {}
+        self._mode: AuthMode = "open"
+        self._access_version = 0
+        """A number that changes with the mode and with any identity."""
+        self._filtered: dict[tuple[str, AnyApi], _FilteredApi] = {}
+        """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
+        self._in_progress: dict[Request, _Access] = {}
         """The requests in progress, which are authorized again if an identity changes."""
 
     def account_of(self, token: str, address: str) -> str:
@@ -329,18 +201,18 @@ class ApiDispatcher:
 
         api = self._api_for(request)
         try:
-            if self._authenticator.mode == "open":
+            if self._mode == "open":
                 self._hosts.check(request.headers)
-                request.namespace = self._authenticator.namespace_of(request, None)
+                request.namespace = self._namespace_of(request, None)
                 return api.at_once(request)
 
             # Checking a login is asynchronous, and health probes have their own rules.
             has_login = api.has_login or CONSOLE_HEADER in request.headers
-            if has_login or request.path in HEALTH_PATHS:
+            if has_login or request.path in _HEALTH_PATHS:
                 return None
             if self._proxies.networks:
                 self._use_forwarded_address(request)
-            access = self._authenticator.authenticate(request, api)
+            access = self._authenticate(request, api)
             return access.api.at_once(request)
         except Exception as error:  # ``serve`` tries again, and sends the error if it recurs.
             if not isinstance(error, WaypostError):
@@ -353,16 +225,15 @@ class ApiDispatcher:
         if self._proxies.networks:
             self._use_forwarded_address(request)
 
-        authenticator = self._authenticator
         info = request.client.info
         try:
             # A client may have logged in instead of sending a token, as the web console does.
             token_hashes: Sequence[bytes] = ()
             has_login = api.has_login or CONSOLE_HEADER in request.headers
-            if has_login and authenticator.mode != "open":
+            if has_login and self._mode != "open":
                 token_hashes = await api.token_hashes_of(request)
 
-            access = authenticator.authenticate(request, api, token_hashes)
+            access = self._authenticate(request, api, token_hashes)
             principal = access.principal
             info.count_toward(principal)
         except WaypostError as error:
@@ -370,7 +241,7 @@ class ApiDispatcher:
             return
 
         # In this mode, only a health probe gets this far without a principal.
-        if principal is None and authenticator.mode == "enforced":
+        if principal is None and self._mode == "enforced":
             request.respond(self._health_response(request.path))
             return
 
@@ -409,7 +280,7 @@ class ApiDispatcher:
         self, request: Request, api: AnyApi, error: WaypostError
     ) -> BufferedResponse:
         """Return the response to a request that failed authentication or exceeded a limit."""
-        if self._authenticator.mode != "open":
+        if self._mode != "open":
             # Schedule the rest of the work as that of an anonymous client.
             request.client.info.forget()
             ACCOUNT.set(request.client.info.account)
@@ -417,7 +288,7 @@ class ApiDispatcher:
             if public is not None:
                 return public
             request.client.info.note_refusal(error)
-        return refusal_page(request, error) or api.error_response(error)
+        return _refusal_page(request, error) or api.error_response(error)
 
     def _use_forwarded_address(self, request: Request) -> None:
         """Replace a trusted proxy's address with that of its client, once per request."""
@@ -440,14 +311,131 @@ class ApiDispatcher:
             return BufferedResponse.of(b"ready\n", 200, TEXT)
         return BufferedResponse.of(b"busy\n", 503, TEXT)
 
+    # Authentication
+
+    def _authenticate(
+        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes] = ()
+    ) -> _Access:
+        """Authenticate a request, and set its namespace and its connection's principal.
+
+        ``token_hashes`` are the credentials of a login, if the client has one. Raise an error if
+        the credentials or the Host header are rejected.
+
+        Most clients send the same token header with every request, so each connection caches its
+        latest result.
+        """
+        client = request.client
+        headers = request.headers
+        query = request.query_string
+
+        # The key has everything that the result of an ordinary request depends on.
+        cache_key = (
+            self._access_version,
+            api,
+            headers.get("authorization"),
+            headers.get(TOKEN_HEADER),
+            CONSOLE_HEADER in headers,
+            None if client.agent is None else client.agent.default,
+        )
+        bypasses_cache = (
+            token_hashes
+            or client.is_forwarded
+            or request.path in _HEALTH_PATHS
+            or (query and query_token(query))
+        )
+
+        cached_key, cached_access = client.cached
+        if not bypasses_cache and cache_key == cached_key:
+            access: _Access = cached_access
+            client.info.principal = access.principal
+            request.namespace = access.namespace
+            return access
+
+        access = self._check_credentials(request, api, token_hashes)
+
+        # The exact type excludes the subclass ``OperatorPrincipal``. An operator's token depends on
+        # the cluster secret, whose changes ``_access_version`` does not track.
+        is_cacheable = type(access.principal) is Principal and access.principal.has_token
+        if is_cacheable and not bypasses_cache and not client.info.insecure_reason:
+            client.cached = cache_key, access
+        return access
+
+    def _check_credentials(
+        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
+    ) -> _Access:
+        """Authenticate a request without the connection's cache, and set its namespace."""
+        principal = self._principal_of(request, api, token_hashes)
+        request.namespace = self._namespace_of(request, principal)
+        grants = None if principal is None else principal.identity.grants
+        account = identity_account(principal)
+
+        api_principal = None
+        if principal is not None and principal.is_limited:
+            api, api_principal = self._filtered_for(principal, api)
+        return _Access(principal, grants, account, request.namespace, api, api_principal)
+
+    def _principal_of(
+        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
+    ) -> Principal | None:
+        """Check the credentials and the Host header. Return None if no principal is needed."""
+        client = request.client
+        headers = request.headers
+        principal = client.operator
+        info = client.info
+
+        if principal is None and self._mode != "open" and request.path not in _HEALTH_PATHS:
+            # A relayed request must not get permissions because of the address that it comes from.
+            direct_sender = sender_of(client.address, headers)  # It is "" for a relayed request.
+            is_direct = direct_sender and self._hosts.is_fixed(headers)
+            info.is_relayed = client.agent is not None or not is_direct
+            token = api.token_of(request, is_enforced=self._mode == "enforced")
+            principal = info.authenticate(token, token_hashes)
+
+        # The Host check prevents DNS rebinding attacks. Skip the check for requests with a valid
+        # token, because an attacker's web page cannot obtain a token.
+        if principal is None or not principal.has_token:
+            self._hosts.check(headers)
+        return principal
+
+    def _namespace_of(self, request: Request, principal: Principal | None) -> str:
+        """Return the default namespace of a request. The console uses only full names."""
+        agent = request.client.agent
+        identities = self._registry.node.catalog.identities
+        if CONSOLE_HEADER in request.headers:
+            return ""
+
+        token = ""
+        if principal is None and identities.by_token_hash:
+            # Without authentication, a token still selects its namespace. It grants nothing here,
+            # so it is accepted in the query as well as in the headers.
+            token = query_token(request.query_string) or sent_token(request.headers)
+        return default_namespace(identities, principal, token, agent.default if agent else NO_AGENT)
+
+    def _filtered_for(self, principal: Principal, api: AnyApi) -> _FilteredApi:
+        """Return the API as a principal may see it. The result is cached per identity."""
+        key = principal.identity.name, api
+        filtered = self._filtered.get(key)
+        if filtered is None:
+            if len(self._filtered) >= FILTERED_APIS_MAX:
+                self._filtered.clear()
+            api_principal = principal.copy()
+            view = self._registry.view(api_principal)
+            filtered = _FilteredApi(api.filtered_for(view), api_principal)
+            self._filtered[key] = filtered
+        return filtered
+
+    # Changes of access, and shutdown
+
     def set_auth_mode(self, mode: AuthMode) -> None:
         """Apply a change to the authentication mode or the identities, also to open requests."""
-        self._authenticator.set_mode(mode)
+        self._mode = mode
+        self._access_version += 1
+        self._filtered.clear()
         for request, access in self._in_progress.items():
             if not self._reauthorize(request, access):
                 request.cancel(is_revoked=True)
 
-    def _reauthorize(self, request: Request, access: Access) -> bool:
+    def _reauthorize(self, request: Request, access: _Access) -> bool:
         """Give a request its identity's current grants. Return False if its handler must end.
 
         A request whose credentials have become invalid always ends. See ``_may_continue`` for the
@@ -456,7 +444,7 @@ class ApiDispatcher:
         principal = access.principal
         old_grants = access.grants
         if principal is None or old_grants is None:  # The request was not authenticated.
-            return self._authenticator.mode != "enforced"
+            return self._mode != "enforced"
 
         try:
             principal.refresh()

@@ -72,7 +72,7 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     """True if the head is known to be short and to have no percent-encoded characters."""
 
 
-class Stream(Protocol):
+class Connection(Protocol):
     """The part of ``HttpConnection`` that a request needs."""
 
     output: Output
@@ -110,7 +110,7 @@ class Request(msgspec.Struct, eq=False):
       ``is_repeated`` set.
     """
 
-    _connection: Stream
+    _connection: Connection
     client: HttpClient
     head: RequestHead
     method: str
@@ -176,7 +176,7 @@ class Request(msgspec.Struct, eq=False):
 
     @staticmethod
     def of(
-        connection: Stream, client: HttpClient, head: RequestHead, body: bytes | None = None
+        connection: Connection, client: HttpClient, head: RequestHead, body: bytes | None = None
     ) -> "Request":
         """Create a request. ``body`` is None unless the whole request has arrived.
 

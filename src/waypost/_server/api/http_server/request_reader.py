@@ -13,19 +13,17 @@ Trailers are discarded, as RFC 9110, section 6.5.1, allows.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
 from typing import Final, Protocol
 from urllib.parse import unquote_to_bytes
 
 from waypost._net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
-from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,
+    Connection,
     HttpClient,
     Request,
     RequestHead,
-    Stream,
 )
 from waypost._server.api.http_server.tokens import sent_token, unparsed_token
 from waypost._server.registry.auth.limits import UNFINISHED
@@ -39,7 +37,7 @@ CHUNK_BYTES: Final = 4_096
 One read can return 256 KB, which may be thousands of pipelined requests or body chunks.
 """
 
-UNCOUNTED_BYTES: Final = 4_096
+_UNCOUNTED_BYTES: Final = 4_096
 """The part of a request's size that does not count toward the client's memory limit.
 
 Ordinary requests and blocking queries are smaller.
@@ -57,140 +55,6 @@ LINGER_BYTES: Final = 2 << 20
 The value is twice the default body limit, so that a client whose body is slightly too large still
 receives the error response.
 """
-
-
-class InputQueue:
-    """The unparsed input of a connection, and the switch that stops the socket from adding to it.
-
-    Input waits here if it is too large to parse in one step, if the scheduler has no time for it,
-    or if earlier input is still waiting.
-    """
-
-    __slots__ = ("_requests", "_transport", "chunks", "is_discarding", "is_reading_paused")
-
-    def __init__(self, requests: deque[Request]) -> None:
-        """``requests`` are the connection's parsed requests, which precede the queued input."""
-        self._requests = requests
-        self._transport: asyncio.Transport | None = None
-        self.chunks: deque[bytes] = deque()
-        """The unparsed input, in pieces of at most ``CHUNK_BYTES``."""
-        self.is_reading_paused = False
-        self.is_discarding = False
-        """True once the connection is closing. Input is then dropped instead of parsed."""
-
-    def attach(self, transport: asyncio.Transport) -> None:
-        """Start controlling the transport of a new connection."""
-        self._transport = transport
-
-    def add(self, data: bytes) -> None:
-        """Queue input. If earlier input is still waiting, stop reading more."""
-        if self.chunks:
-            self.pause_reading()
-        for at in range(0, len(data), CHUNK_BYTES):
-            self.chunks.append(data[at : at + CHUNK_BYTES])
-
-    def pause_reading(self) -> None:
-        """Stop reading from the socket."""
-        if self._transport is not None:
-            self.is_reading_paused = True
-            self._transport.pause_reading()
-
-    def resume_reading(self) -> None:
-        """Read from the socket again. Call this only while ``is_reading_paused`` is true."""
-        if self._transport is not None and not self._transport.is_closing():
-            self.is_reading_paused = False
-            self._transport.resume_reading()
-
-    def next_token(self) -> str:
-        """Return the token of the next request, parsed or not, or "" if none is found."""
-        if self._requests:
-            return sent_token(self._requests[0].headers)
-        if self.chunks:
-            return unparsed_token(self.chunks[0])
-        return ""
-
-    def next_priority(self) -> Priority:
-        """Return the priority of the next request. Writes and probes must not wait for reads."""
-        if self._requests:
-            first = self._requests[0]
-            is_read = first.method == "GET" and first.path not in ("/healthz", "/readyz")
-        else:
-            start = self.chunks[0] if self.chunks else b""
-            is_probe = start.startswith((b"GET /healthz", b"GET /readyz"))
-            is_read = start.startswith(b"GET") and not is_probe
-        return Priority.INPUT if is_read else Priority.URGENT
-
-
-class InputMemory:
-    """The memory that a client occupies with requests that have no response yet.
-
-    The connection calls ``recount`` after each step that may leave input waiting. It calls
-    ``release`` when a request starts or ends, because the requests of one connection may come from
-    different identities, each with its own limit.
-    """
-
-    __slots__ = (
-        "_client", "_input", "_on_overload", "_output", "_requests", "held_bytes",
-        "unfinished_head_bytes",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        client: HttpClient,
-        requests: deque[Request],
-        input_queue: InputQueue,
-        output: Output,
-        on_overload: Callable[[str], object],
-    ) -> None:
-        """``on_overload`` receives an error message if the input exceeds the client's limit."""
-        self._client = client
-        self._requests = requests
-        self._input = input_queue
-        self._output = output
-        self._on_overload = on_overload
-        self.unfinished_head_bytes = 0
-        """The size of a request head that has only partly arrived. ``RequestReader`` sets it."""
-        self.held_bytes = 0
-        """The size that currently counts toward the client's limit."""
-
-    def recount(self) -> None:
-        """Measure the waiting input, and count it toward the client's limit."""
-        is_operator = self._client.operator is not None  # An operator has no limits.
-        if self._input.is_discarding or is_operator:
-            return
-
-        size = self.unfinished_head_bytes
-        requests = self._requests
-        if requests:
-            first = requests[0]
-            size += max(first.held_bytes - UNCOUNTED_BYTES, 0)
-
-            # The input behind the first request only counts if that request is blocking it. If it
-            # merely waits for the scheduler, the client is not at fault.
-            is_blocked = first.task is not None or self._output.is_full
-            has_backlog = len(requests) > 1
-            if is_blocked and has_backlog:
-                size += _QUEUED_BYTES * len(requests) + requests[1].held_bytes
-            if is_blocked and (has_backlog or first.is_full):
-                size += CHUNK_BYTES * len(self._input.chunks)
-
-        if size == self.held_bytes:
-            return
-        try:
-            self._client.info.set_bytes(UNFINISHED, size)
-        except Overloaded as error:
-            self._on_overload(error.message)
-        else:
-            self.held_bytes = size
-
-    def release(self) -> None:
-        """Count nothing toward the client's limit until the next ``recount``."""
-        self._client.info.set_bytes(UNFINISHED, 0)
-        self.held_bytes = 0
-
-    def close(self) -> None:
-        """Break the reference cycle with the connection, which must be discarding its input."""
-        del self._on_overload
 
 
 class Receiver(Protocol):
@@ -320,12 +184,14 @@ class RequestParser(BaseRequestParser):
         return head
 
 
-class Connection(Stream, Protocol):
+class _ReadingConnection(Connection, Protocol):
     """The part of ``HttpConnection`` that a reader and its requests need."""
 
     def process_pending(self) -> None: ...
 
     def refuse(self, status: int, why: str) -> None: ...
+
+    def refuse_input(self, why: str) -> bool: ...
 
     def abort(self) -> None: ...
 
@@ -340,27 +206,35 @@ class RequestReader:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: _ReadingConnection,
+        transport: asyncio.Transport,
         client: HttpClient,
         requests: deque[Request],
-        input_queue: InputQueue,
-        memory: InputMemory,
         repeated: RepeatedRequests,
     ) -> None:
         self._connection = connection
+        self._transport = transport
         self._client = client
         self._requests = requests
-        self._input = input_queue
-        self._memory = memory
         self._repeated = repeated
-
         self._parser = RequestParser(self)
+
+        self.chunks: deque[bytes] = deque()
+        """The unparsed input, in pieces of at most ``CHUNK_BYTES``. It follows ``requests``."""
+        self.is_reading_paused = False
+        self.is_discarding = False
+        """True once the connection is closing. Input is then dropped instead of parsed."""
+        self._linger_bytes_left = LINGER_BYTES
+
         self.receiving: Request | None = None
         """The last of the requests, while its body is still being received."""
         self._cache_key = b""
         """The input under which ``head_received`` caches the next head, or b"" to cache nothing."""
         self._head_timer: asyncio.TimerHandle | None = None
-        self._linger_bytes_left = LINGER_BYTES
+        self._unfinished_head_bytes = 0
+
+        self.held_bytes = 0
+        """The size that currently counts toward the client's limit."""
 
     @property
     def is_in_request(self) -> bool:
@@ -374,7 +248,7 @@ class RequestReader:
 
     def parse(self, data: bytes) -> None:
         """Turn input into requests, or discard it if the connection is closing."""
-        if self._input.is_discarding:
+        if self.is_discarding:
             self._discard(data)
             return
 
@@ -392,8 +266,8 @@ class RequestReader:
             head, body = cached
             requests.append(Request.of(connection, self._client, head, body))
             connection.process_pending()
-            if requests and requests[0].held_bytes > UNCOUNTED_BYTES:
-                self._memory.recount()
+            if requests and requests[0].held_bytes > _UNCOUNTED_BYTES:
+                self.count_memory()
             return
 
         self._cache_key = data if may_use_cache else b""
@@ -415,11 +289,11 @@ class RequestReader:
         # The input may have ended in the middle of a request.
         if self.receiving is not None:  # Authenticate the client before it sends the whole body.
             connection.process_pending()
-        if parser.is_in_request and not self._input.is_discarding:
+        if parser.is_in_request and not self.is_discarding:
             self._limit_unfinished_request(len(data))
 
-        if parser.is_in_request or requests or self._memory.held_bytes:
-            self._memory.recount()
+        if parser.is_in_request or requests or self.held_bytes:
+            self.count_memory()
 
     def _discard(self, data: bytes) -> None:
         self._linger_bytes_left -= len(data)
@@ -467,6 +341,82 @@ class RequestReader:
             self.receiving = None
         self._connection.process_pending()
 
+    # Input that waits to be parsed
+
+    def queue(self, data: bytes) -> None:
+        """Queue input. If earlier input is still waiting, stop reading more."""
+        if self.chunks:
+            self.pause_reading()
+        for at in range(0, len(data), CHUNK_BYTES):
+            self.chunks.append(data[at : at + CHUNK_BYTES])
+
+    def pause_reading(self) -> None:
+        """Stop reading from the socket."""
+        self.is_reading_paused = True
+        self._transport.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Read from the socket again. Call this only while ``is_reading_paused`` is true."""
+        if not self._transport.is_closing():
+            self.is_reading_paused = False
+            self._transport.resume_reading()
+
+    def next_token(self) -> str:
+        """Return the token of the next request, parsed or not, or "" if none is found."""
+        if self._requests:
+            return sent_token(self._requests[0].headers)
+        if self.chunks:
+            return unparsed_token(self.chunks[0])
+        return ""
+
+    def next_priority(self) -> Priority:
+        """Return the priority of the next request. Writes and probes must not wait for reads."""
+        if self._requests:
+            first = self._requests[0]
+            is_read = first.method == "GET" and first.path not in ("/healthz", "/readyz")
+        else:
+            start = self.chunks[0] if self.chunks else b""
+            is_probe = start.startswith((b"GET /healthz", b"GET /readyz"))
+            is_read = start.startswith(b"GET") and not is_probe
+        return Priority.INPUT if is_read else Priority.URGENT
+
+    # The memory of input that has no response yet
+
+    def count_memory(self) -> None:
+        """Measure the waiting input, and count it toward the client's limit."""
+        is_operator = self._client.operator is not None  # An operator has no limits.
+        if self.is_discarding or is_operator:
+            return
+
+        size = self._unfinished_head_bytes
+        requests = self._requests
+        if requests:
+            first = requests[0]
+            size += max(first.held_bytes - _UNCOUNTED_BYTES, 0)
+
+            # The input behind the first request only counts if that request is blocking it. If it
+            # merely waits for the scheduler, the client is not at fault.
+            is_blocked = first.task is not None or self._connection.output.is_full
+            has_backlog = len(requests) > 1
+            if is_blocked and has_backlog:
+                size += _QUEUED_BYTES * len(requests) + requests[1].held_bytes
+            if is_blocked and (has_backlog or first.is_full):
+                size += CHUNK_BYTES * len(self.chunks)
+
+        if size == self.held_bytes:
+            return
+        try:
+            self._client.info.set_bytes(UNFINISHED, size)
+        except Overloaded as error:
+            self._connection.refuse_input(error.message)
+        else:
+            self.held_bytes = size
+
+    def release_memory(self) -> None:
+        """Count nothing toward the client's limit until the next ``count_memory``."""
+        self._client.info.set_bytes(UNFINISHED, 0)
+        self.held_bytes = 0
+
     # Limits for a request that arrives in several parts
 
     def _limit_unfinished_request(self, received_bytes: int) -> None:
@@ -485,7 +435,7 @@ class RequestReader:
         is_in_head = self.receiving is None
         if is_in_head:
             overhead_bytes = HEADER_BYTES * parser.header_count
-            self._memory.unfinished_head_bytes = parser.unfinished_bytes + overhead_bytes
+            self._unfinished_head_bytes = parser.unfinished_bytes + overhead_bytes
             if self._head_timer is None:
                 self._start_head_timer()
 
@@ -495,7 +445,7 @@ class RequestReader:
 
     def _head_timed_out(self) -> None:
         connection = self._connection
-        is_server_delaying = self._requests or self._input.chunks or connection.output.is_full
+        is_server_delaying = self._requests or self.chunks or connection.output.is_full
         if is_server_delaying:  # The client may have sent the rest, so give it more time.
             self._start_head_timer()
         else:
@@ -507,4 +457,4 @@ class RequestReader:
         if self._head_timer is not None:
             self._head_timer.cancel()
             self._head_timer = None
-            self._memory.unfinished_head_bytes = 0
+            self._unfinished_head_bytes = 0

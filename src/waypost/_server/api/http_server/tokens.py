@@ -9,6 +9,12 @@ from urllib.parse import parse_qsl
 
 TOKEN_HEADER: Final = "x-consul-token"
 """The header that every API accepts instead of ``Authorization``."""
+CONSOLE_HEADER: Final = "x-waypost-console"
+"""The header that the console adds to its requests. Pages of other origins cannot send it.
+
+The proxy of ``waypost ui`` sends the value "proxy". It forwards no cookie, so it cannot log in.
+"""
+
 _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
 """The pattern for the value of an Authorization header.
 

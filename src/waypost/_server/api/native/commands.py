@@ -88,7 +88,7 @@ def prepare_commands(
         elif isinstance(command, DrainHost):
             commands[index] = validate_host_drain(command)
         elif isinstance(command, RecordRun):
-            commands[index] = _run_record(command, session)
+            commands[index] = _recorded_run(command, session)
         else:
             canonical = _with_canonical_service(command)
             commands[index] = canonical
@@ -134,8 +134,8 @@ def _registration(command: Register, session: ConnectionSession) -> Register:
     return Register(instance, session_id, command.health, command.why)
 
 
-def _run_record(command: RecordRun, session: ConnectionSession) -> RecordRun:
-    """Validate a program's run record, and return it with its canonical name and session id."""
+def _recorded_run(command: RecordRun, session: ConnectionSession) -> RecordRun:
+    """Validate a program's run, and return it with its canonical name and session id."""
     validate_instance_id(command.id)
     for field in "host", "version", "failure":
         text: str = getattr(command, field)

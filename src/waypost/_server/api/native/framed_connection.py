@@ -44,7 +44,7 @@ longer time, the client or the timer of its lease would send a ping first, which
 """
 _FRAME_BYTES: Final = 128
 """The approximate memory that a small request uses while it waits to be handled."""
-_RECORD_BYTES: Final = 16 << 10
+_TLS_RECORD_BYTES: Final = 16 << 10
 """The maximum payload size of one TLS record.
 
 Buffered frames are flushed when they reach this size, because a larger write would not be more
@@ -264,7 +264,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         # small response to the last write in flight, which is unlikely to be followed by others.
         if self.is_tls:
             is_last_write_response = kind == wire.OUTCOMES and not self._writes_in_flight
-            needs_no_buffering = is_last_write_response and len(body) < _RECORD_BYTES
+            needs_no_buffering = is_last_write_response and len(body) < _TLS_RECORD_BYTES
         else:
             needs_no_buffering = True
 
@@ -279,7 +279,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         if not self._outbox:
             self._scheduler.call_together(self.flush)
         self._outbox += encode_frame(kind, frame_id, body)
-        if len(self._outbox) >= _RECORD_BYTES:
+        if len(self._outbox) >= _TLS_RECORD_BYTES:
             self.flush()
 
     def flush(self) -> None:

@@ -77,7 +77,7 @@ _FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, wire.STANDING, peer_frames.INV
 """The request kinds that are allowed before the handshake is done."""
 
 
-def validate_hello(node: Node, hello: wire.Hello) -> None:
+def _validate_hello(node: Node, hello: wire.Hello) -> None:
     """Raise an error if the protocol version is invalid, or the node cannot serve clients yet."""
     if hello.version < 1:
         raise ProtocolViolation(
@@ -96,7 +96,7 @@ def validate_hello(node: Node, hello: wire.Hello) -> None:
         )
 
 
-def identify(requester: Requester, token: str) -> Principal | None:
+def _identify(requester: Requester, token: str) -> Principal | None:
     """Return the principal of a token, or None for a client that may stay anonymous."""
     try:
         return requester.connection.client_info.authenticate_and_count(token)
@@ -108,7 +108,7 @@ def identify(requester: Requester, token: str) -> Principal | None:
         raise not_admitted(requester.node, error.message) from None
 
 
-def welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
+def _welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
     """Describe the node, the cluster and the connection's settings to a client."""
     node = requester.node
     principal = requester.principal
@@ -408,13 +408,13 @@ class RequestHandler:
         """Authenticate the client, and complete the handshake with a WELCOME frame."""
         requester = self._requester
         connection = self._connection
-        validate_hello(self._node, hello)
+        _validate_hello(self._node, hello)
         if self.is_handshake_done and (hello.token or requester.principal is not None):
             raise ProtocolViolation(
                 "The token cannot be changed after the first HELLO. Open a new connection."
             )
 
-        requester.principal = identify(requester, hello.token)
+        requester.principal = _identify(requester, hello.token)
         self.session.principal = requester.principal
         requester.update_views()
         self.is_handshake_done = True
@@ -428,7 +428,7 @@ class RequestHandler:
         self.client = hello.client
         connection.client_info.client_id = hello.client
         connection.addresses = self._node.client_addresses
-        connection.send(wire.WELCOME, frame_id, wire.encode(welcome(requester, hello)))
+        connection.send(wire.WELCOME, frame_id, wire.encode(_welcome(requester, hello)))
 
         # Send a request to move to another node (GOING) that had to wait for the handshake.
         going = connection.unsent_going

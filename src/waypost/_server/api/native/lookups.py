@@ -41,7 +41,7 @@ loop, so that other requests are not delayed.
 """
 
 
-async def inspect(request: wire.Inspect, features: Features, reads: ReadView) -> bytes:
+async def _inspect(request: wire.Inspect, features: Features, reads: ReadView) -> bytes:
     """Return the JSON document that an INSPECT request selects."""
     if request.service:
         request = replace(request, service=validate_service(request.service))
@@ -134,7 +134,7 @@ async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict
     return texts
 
 
-async def checked_of(reads: ReadView, service: str) -> provider_wire.Checked:
+async def _checked_of(reads: ReadView, service: str) -> provider_wire.Checked:
     """Return the health checks of a service's instances and their nodes, worst status first."""
     catalog = reads.catalog
     revision = reads.revision
@@ -209,7 +209,7 @@ def list_checks(requester: Requester, frame_id: int, body: bytes) -> None:
     """Respond with the health checks of a service."""
     service = validate_service(wire.decode_text(body))
     requester.require(wire.CHECKS, "list the checks of", service)
-    requester.respond_later(frame_id, wire.CHECKED, lambda: checked_of(requester.reads, service))
+    requester.respond_later(frame_id, wire.CHECKED, lambda: _checked_of(requester.reads, service))
 
 
 def diagnose(requester: Requester, frame_id: int, body: bytes) -> None:
@@ -217,7 +217,7 @@ def diagnose(requester: Requester, frame_id: int, body: bytes) -> None:
     request = within_limits(wire.decode_inspect(body))
     features = requester.features
     requester.respond_later(
-        frame_id, wire.PIECE, lambda: inspect(request, features, requester.reads)
+        frame_id, wire.PIECE, lambda: _inspect(request, features, requester.reads)
     )
 
 

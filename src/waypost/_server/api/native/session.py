@@ -118,12 +118,12 @@ class ConnectionSession:
             return session
         return session_of(self.principal.identity.name, session)
 
-    def _offer(self, command: Command, owner: OutcomeReceiver, frame_id: int) -> None:
-        """Propose a command to the log. ``owner`` receives the result."""
+    def _offer(self, command: Command, receiver: OutcomeReceiver, frame_id: int) -> None:
+        """Propose a command to the log. ``receiver`` receives the result."""
         if self.principal is None:
-            self._node.offer(encode_part([command]), owner, frame_id, None, NATIVE)
+            self._node.offer(encode_part([command]), receiver, frame_id, None, NATIVE)
         else:
-            self.principal.offer([command], owner, frame_id)
+            self.principal.offer([command], receiver, frame_id)
 
     def attached(
         self, attach: Attach, request_id: int, revision: int, outcomes: list[Outcome]

@@ -60,7 +60,7 @@ break every watch of all services, such as a site link or a sync.
 """
 
 
-class ServiceRuleSender:
+class _ServiceRuleSender:
     """Sends the rule (in RULE frames) and the call settings (in CALLS frames) of one service."""
 
     __slots__ = ("_call_settings", "_connection", "_id", "_reads", "_rule", "_service", "has_sent")
@@ -108,7 +108,7 @@ class ServiceRuleSender:
             self._connection.send(wire.CALLS, self._id, wire.encode(calls))
 
 
-class AllRulesSender:
+class _AllRulesSender:
     """Sends the rules for a watch of all services, many in each RULES frame."""
 
     __slots__ = ("_connection", "_id", "_reads", "_unsent")
@@ -234,12 +234,12 @@ class NativeWatch:
         self.reads = reads
         self._id = watch_id
 
-        self._all_rules: AllRulesSender | None = None
-        self._service_rule: ServiceRuleSender | None = None
+        self._all_rules: _AllRulesSender | None = None
+        self._service_rule: _ServiceRuleSender | None = None
         if wants_rules and service == ALL:
-            self._all_rules = AllRulesSender(connection, watch_id, reads)
+            self._all_rules = _AllRulesSender(connection, watch_id, reads)
         elif wants_rules:
-            self._service_rule = ServiceRuleSender(
+            self._service_rule = _ServiceRuleSender(
                 connection, watch_id, reads, service, is_resumed=is_resumed
             )
 

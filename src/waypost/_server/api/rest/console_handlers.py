@@ -7,13 +7,12 @@ import asyncio
 from datetime import UTC, datetime
 from functools import cache
 from itertools import chain, islice
-from typing import Annotated, Any, Final, get_args
+from typing import Any, Final
 
 import msgspec
 
 from waypost._protocol.access.identities import grants_text
 from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.native.commands import OperatorValues, OverrideField
 from waypost._protocol.native.diagnostics import Failure, ServiceDetails
 from waypost._protocol.native.wire import AUDIT, Inspect
 from waypost._protocol.timestamps import parse_time
@@ -21,9 +20,7 @@ from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers
-from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
-from waypost._server.api.rest.field_types import Pairs
 from waypost._server.api.rest.handlers import conditions_of, json_response
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.features.access.identities import TokenView
@@ -38,7 +35,6 @@ from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import json_array
 from waypost.errors import Invalid
 from waypost.model import Query, validate_namespace
-from waypost.model._limits import WEIGHT_MAX
 
 LISTED_MAX: Final = 200
 """The maximum number of keys, agents or audit entries per response, which keeps it small."""
@@ -91,20 +87,6 @@ class PastInstances(msgspec.Struct, frozen=True):
     """The reasons why instances are unhealthy. The list is empty for a past time."""
     details: ServiceDetails
     """The service's current state and declaration, even for a past time."""
-
-
-class WeightBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A new weight for an instance, or null to restore the provider's weight."""
-
-    weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None
-
-
-class OverrideBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An operator's values for an instance. A null value leaves the provider's value in effect."""
-
-    weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None = None
-    """The weight to use instead of the provider's."""
-    meta: Pairs = {}
 
 
 class IdentitySummary(msgspec.Struct, frozen=True):
@@ -299,44 +281,6 @@ async def service_traffic(call: Call) -> Response:
 
 async def calls(call: Call) -> Response:
     return json_response(await call.features.diagnostics.dependencies.calls(call.service))
-
-
-async def set_weight(call: Call, body: WeightBody) -> Response:
-    # Clear the old weight first, so that a body without a weight restores the provider's.
-    return await _override(call, OperatorValues(body.weight), reset=("weight",))
-
-
-async def undo_drain(call: Call) -> Response:
-    """Return an instance to service after an operator's drain."""
-    return await _override(call, OperatorValues(), reset=("enabled",))
-
-
-async def _override(
-    call: Call, values: OperatorValues, *, reset: tuple[OverrideField, ...]
-) -> Response:
-    """Change an instance's override, the values that an operator sets in place of the provider's.
-
-    The ``reset`` fields are cleared, and then the given ``values`` are set.
-    """
-    revision = await call.features.overrides.change(call.service, call.id, values, reset)
-    return json_response(Done(revision))
-
-
-async def list_overrides(call: Call) -> Response:
-    service = call.query.one("service")
-    if service:
-        service = call.service_of(service)
-    return json_response(await call.features.overrides.listed(service))
-
-
-async def put_override(call: Call, body: OverrideBody) -> Response:
-    values = OperatorValues(body.weight, meta=body.meta)
-    return await _override(call, values, reset=("weight", "meta"))
-
-
-async def drop_override(call: Call) -> Response:
-    all_fields = get_args(OverrideField)
-    return await _override(call, OperatorValues(), reset=all_fields)
 
 
 async def identities(call: Call) -> Response:

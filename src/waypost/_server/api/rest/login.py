@@ -18,10 +18,9 @@ from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import ANYONE, TOKEN_PREFIX, validate_token
 from waypost._protocol.access.identities import sha256_of
 from waypost._server.api.http_server.app import Response
-from waypost._server.api.http_server.dispatcher import CONSOLE_HEADER
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, Header
-from waypost._server.api.http_server.tokens import TOKEN_HEADER
+from waypost._server.api.http_server.tokens import CONSOLE_HEADER, TOKEN_HEADER
 from waypost._server.api.http_server.validation import check_origin, read_body
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call

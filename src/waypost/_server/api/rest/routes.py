@@ -342,15 +342,15 @@ _OVERRIDE_OPERATIONS: Final = (
     Operation(
         method="POST",
         path=f"{_INSTANCE}/weight",
-        handler=console.set_weight,
+        handler=traffic.set_weight,
         summary="Set the weight of an instance",
         access=Access.CHANGE,
-        body=console.WeightBody,
+        body=traffic.WeightBody,
         responses={200: Done},
     ),
     _read(
         "/api/v1/overrides",
-        console.list_overrides,
+        traffic.list_overrides,
         "List the values that operators have set for instances",
         Access.FILTERED,
         OverrideList,
@@ -363,20 +363,20 @@ _OVERRIDE_OPERATIONS: Final = (
     Operation(
         method="PUT",
         path=f"{_INSTANCE}/override",
-        handler=console.put_override,
+        handler=traffic.put_override,
         summary="Replace an operator's weight and metadata for an instance",
         access=Access.CHANGE,
         description=(
             "Omitted fields return to the provider's values. Setting `meta` needs the "
             "grant `register`."
         ),
-        body=console.OverrideBody,
+        body=traffic.OverrideBody,
         responses={200: Done},
     ),
     Operation(
         method="DELETE",
         path=f"{_INSTANCE}/override",
-        handler=console.drop_override,
+        handler=traffic.drop_override,
         summary="Remove an operator's values for an instance",
         access=Access.CHANGE,
         responses={200: Done},
@@ -555,7 +555,7 @@ _SERVICE_OPERATIONS: Final = (
     Operation(
         method="DELETE",
         path=f"{_INSTANCE}/drain",
-        handler=console.undo_drain,
+        handler=traffic.undo_drain,
         summary="Undo an operator's drain",
         access=Access.CHANGE,
         responses={200: Done},
@@ -796,9 +796,9 @@ CONSOLE_HANDLERS: Final = {
     handlers.list_checks,
     handlers.drain,
     handlers.deregister,
-    console.undo_drain,
-    console.set_weight,
-    console.list_overrides,
+    traffic.undo_drain,
+    traffic.set_weight,
+    traffic.list_overrides,
 }
 """The handlers that accept the console's session cookie.
 

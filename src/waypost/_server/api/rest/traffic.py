@@ -5,10 +5,11 @@ Handlers for the rollout of a service.
 The handler for the traffic reports of gateways and of programs in other languages.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Literal, get_args
 
 import msgspec
 
+from waypost._protocol.native.commands import OperatorValues, OverrideField
 from waypost._protocol.reports.attempts import AttemptReport
 from waypost._protocol.routing.readiness import ReadyRequest
 from waypost._protocol.routing.rollout_plan import RolloutPlan
@@ -19,9 +20,12 @@ from waypost._server.api.http_server.validation import read_body
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady
-from waypost._server.api.rest.field_types import Text
+from waypost._server.api.rest.field_types import Pairs, Text
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
+from waypost.model._limits import WEIGHT_MAX
+
+# Splits
 
 
 class SplitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,6 +50,9 @@ async def put_split(call: Call, body: SplitBody) -> Response:
 
 async def remove_split(call: Call) -> Response:
     return json_response(Done(await call.features.routing.clear(call.service)))
+
+
+# Rollouts
 
 
 class RolloutBody(RolloutPlan, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -103,5 +110,63 @@ async def _respond(call: Call, request: RolloutRequest) -> Response:
     return json_response(await call.features.rollouts.handle(request, call.sender))
 
 
+# The reports of gateways and of programs in other languages
+
+
 async def report_attempts(call: Call, body: AttemptReport) -> Response:
     return json_response(await call.features.attempts.accept(body, call.request.namespace))
+
+
+# Overrides
+
+
+class WeightBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A new weight for an instance, or null to restore the provider's weight."""
+
+    weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None
+
+
+class OverrideBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An operator's values for an instance. A null value leaves the provider's value in effect."""
+
+    weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None = None
+    """The weight to use instead of the provider's."""
+    meta: Pairs = {}
+
+
+async def list_overrides(call: Call) -> Response:
+    service = call.query.one("service")
+    if service:
+        service = call.service_of(service)
+    return json_response(await call.features.overrides.listed(service))
+
+
+async def put_override(call: Call, body: OverrideBody) -> Response:
+    values = OperatorValues(body.weight, meta=body.meta)
+    return await _override(call, values, reset=("weight", "meta"))
+
+
+async def drop_override(call: Call) -> Response:
+    all_fields = get_args(OverrideField)
+    return await _override(call, OperatorValues(), reset=all_fields)
+
+
+async def set_weight(call: Call, body: WeightBody) -> Response:
+    # Clear the old weight first, so that a body without a weight restores the provider's.
+    return await _override(call, OperatorValues(body.weight), reset=("weight",))
+
+
+async def undo_drain(call: Call) -> Response:
+    """Return an instance to service after an operator's drain."""
+    return await _override(call, OperatorValues(), reset=("enabled",))
+
+
+async def _override(
+    call: Call, values: OperatorValues, *, reset: tuple[OverrideField, ...]
+) -> Response:
+    """Change an instance's override, the values that an operator sets in place of the provider's.
+
+    The ``reset`` fields are cleared, and then the given ``values`` are set.
+    """
+    revision = await call.features.overrides.change(call.service, call.id, values, reset)
+    return json_response(Done(revision))
