@@ -12,7 +12,7 @@ from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._client.link import channel
 from waypost._server.api.native import server as native_server
-from waypost._server.cluster import client_rebalance
+from waypost._server.cluster import client_counts
 
 CLIENTS = 24
 """Enough clients that an empty node among five is too far below the average."""
@@ -20,8 +20,8 @@ CLIENTS = 24
 
 def rebalance_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the waits that keep a real cluster from reacting to every restart."""
-    monkeypatch.setattr(client_rebalance, "QUIET_NS", 1_000_000_000)
-    monkeypatch.setattr(client_rebalance, "STEPS", 1)
+    monkeypatch.setattr(client_counts, "QUIET_NS", 1_000_000_000)
+    monkeypatch.setattr(client_counts, "STEPS", 1)
     monkeypatch.setattr(native_server, "STABLE_CHECKS", 1)
     monkeypatch.setattr(channel, "SPREAD_S", 0.1)
 
@@ -71,7 +71,7 @@ async def wait_until_spread(servers: Iterable[LocalServer]) -> None:
         counts = [len(node.sessions) for node in nodes]
         watchers = sum(len(node.observers.watches) for node in nodes)
         deviation = max(abs(count - CLIENTS / len(nodes)) for count in counts)
-        return sum(counts) == watchers == CLIENTS and deviation < client_rebalance.DEVIATION_MIN
+        return sum(counts) == watchers == CLIENTS and deviation < client_counts.DEVIATION_MIN
 
     await wait_until(
         is_spread, f"the clients are spread over {len(nodes)} nodes", timeout_s=3 * TIMEOUT_S

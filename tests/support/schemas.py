@@ -35,7 +35,7 @@ _STORING_MODULES: Final = (
     "_protocol/native/commands.py",
     "_consensus/core/epoch.py",
     "_server/catalog/**/*.py",
-    "_server/cluster/directory_identity.py",
+    "_server/cluster/data_directory.py",
     "_server/engine/etcd/layout.py",
 )
 _NODE_PACKAGES: Final = ("_server", "_consensus")

@@ -39,7 +39,7 @@ from waypost._os.client_thread import ClientLoop
 from waypost._server import app
 from waypost._server.api.rest import console_handlers
 from waypost._server.cluster import scheduled_backups
-from waypost._server.cluster.watched_disk import WatchedDisk
+from waypost._server.cluster.data_directory import WatchedDisk
 from waypost._server.engine import member_runner
 from waypost._server.engine.disk_thread import _TIMEOUT_S, DiskThread
 from waypost._server.runtime import imports

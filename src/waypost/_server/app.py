@@ -21,10 +21,9 @@ from waypost._net.ip import is_loopback
 from waypost._net.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
-from waypost._server.cluster.catch_up import wait_for_peers
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.scheduled_backups import ScheduledBackups
-from waypost._server.cluster.startup import open_node
+from waypost._server.cluster.startup import open_node, wait_for_peers
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.features.checks.runner import CheckRunner

@@ -14,7 +14,7 @@ from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
 from waypost._protocol.native import wire
 from waypost._server.cluster import peer_nodes
-from waypost._server.cluster.learners import MISSING_NS, NEAR_NS
+from waypost._server.cluster.client_counts import MISSING_NS, NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_link import PeerLink

@@ -14,7 +14,7 @@ from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, on
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._server.cluster import client_rebalance
+from waypost._server.cluster import client_counts
 
 
 async def test_load_reports_steer_consumers_at_every_node(cluster: Cluster, service: str) -> None:
@@ -103,7 +103,7 @@ async def test_cluster_status_at_every_node_lists_all_members(cluster: Cluster) 
 async def test_node_with_all_clients_moves_some_to_other_nodes(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_rebalance, "QUIET_NS", 0)
+    monkeypatch.setattr(client_counts, "QUIET_NS", 0)
     crowded = cluster.names[0]
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(cluster.client(crowded)) for _ in range(12)]

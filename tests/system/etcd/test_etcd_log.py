@@ -9,8 +9,8 @@ from tests.support.etcd import EtcdServer
 from tests.support.waiting import wait_until
 from tests.system.etcd.logs import DelayingClient, LossyClient, open_writer, writer
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
+from waypost._server.engine.etcd.expirer import write_snapshot
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX
-from waypost._server.engine.etcd.snapshots import write_snapshot
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost._server.etcd_client.settings import EtcdSettings

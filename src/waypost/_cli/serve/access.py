@@ -22,7 +22,7 @@ from waypost._protocol.access.credentials import INVITE_PREFIX
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native.commands import Command, PutInvite
 from waypost._server.app import Server
-from waypost._server.cluster.directory_identity import member_identity
+from waypost._server.cluster.data_directory import member_identity
 from waypost._server.config import NATIVE_PORT
 from waypost._server.features.access.identities import INVITE_MS
 from waypost._server.pki.cluster_secret import generate_invite

@@ -51,8 +51,7 @@ from waypost._os.systemd import notify_systemd
 from waypost._os.terminal import warn
 from waypost._protocol.member_names import is_member_name
 from waypost._server.app import Server
-from waypost._server.cluster.data_files import check_data_files
-from waypost._server.cluster.directory_identity import member_identity
+from waypost._server.cluster.data_directory import check_data_files, member_identity
 from waypost._server.cluster.node_config import DEFAULT_NAME, NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.runtime.garbage import Collector, tune_gc

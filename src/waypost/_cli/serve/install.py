@@ -40,7 +40,7 @@ from waypost._protocol.access.connection_string import connection_text
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import is_member_name
 from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest, ClusterState
-from waypost._server.cluster.directory_identity import member_identity
+from waypost._server.cluster.data_directory import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
 from waypost._user_files import read_user_file
 from waypost.errors import Rejected, WaypostError

@@ -11,7 +11,7 @@ from waypost._consensus.storage.files import create_directory
 from waypost._net.ip import is_loopback
 from waypost._os.terminal import warn
 from waypost._protocol.member_names import validate_member_name
-from waypost._server.cluster.directory_identity import IDENTITY, member_identity
+from waypost._server.cluster.data_directory import IDENTITY, member_identity
 from waypost._server.cluster.node_config import DEFAULT_NAME
 from waypost.errors import CorruptData, Invalid, StorageFailed
 

@@ -3,12 +3,40 @@
 The counts have two uses. ``client_rebalance`` uses them to move clients to nodes that have fewer.
 A count from a *learner*, which is a node that follows the log without voting, also shows that the
 learner is ready for clients. A node that stops sends None instead of a count.
+
+Move clients from overloaded nodes to nodes with fewer clients.
+
+Clients that fail over to another node do not return on their own. Without rebalancing, the last
+node to restart would have no clients, and the next node failure could affect most of them.
+
+Rebalancing starts only after the set of nodes has been stable for ``QUIET_NS``, because a rolling
+restart already moves clients repeatedly. If a node is clearly above or below its share, the nodes
+then redirect their surplus at a steady rate. Each node moves only its own surplus, so the cluster
+as a whole never moves too many clients. Members and learners get the same share.
+
+This module does no I/O and reads no clock.
+
+Track which learners serve clients.
+
+A *learner* is a node that copies the log and serves clients, but does not vote. The log lists only
+the voting members, so a node learns about the learners from their own reports.
+
+A learner connects to the members, and each member introduces its learners to each other. All nodes
+are therefore connected to each other, and other code can treat a learner like any other peer.
+
+A node *offers* a learner by including it in the addresses that it gives to its clients. It does so
+only while that learner is near (see ``NEAR_NS``) and reports that it is ready.
+
+This module does no I/O and reads no clock.
 """
 
-from collections.abc import Callable
+import logging
+import math
+from bisect import bisect
+from collections.abc import Callable, Container, Iterable
+from itertools import accumulate
+from typing import Final, NamedTuple
 
-from waypost._server.cluster.client_rebalance import ClientRebalance
-from waypost._server.cluster.learners import LOST_NS, NEAR_NS, Learners, ReadyLearner
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
@@ -17,6 +45,178 @@ from waypost._server.transport.peer_frames import (
     PeerHello,
 )
 from waypost._server.transport.peers import Peers
+
+log = logging.getLogger("waypost.cluster")
+
+QUIET_NS: Final = 20_000_000_000
+"""How long the set of nodes must be unchanged before clients are rebalanced.
+
+The value should exceed the time between node restarts in a rolling restart, so that rebalancing
+waits until the restart has finished.
+"""
+REPORT_NS: Final = 3_000_000_000
+"""The maximum age of the client count that a peer reported.
+
+Peers report every second. If a peer misses three reports, no more clients are moved to that peer.
+"""
+DEVIATION_MAX: Final = 0.1
+"""The deviation of a node's client count from the average above which clients are rebalanced.
+
+The 10% margin prevents normal fluctuations from triggering a rebalance.
+"""
+DEVIATION_MIN: Final = 4
+"""The minimum number of excess or missing clients that triggers a rebalance.
+
+A smaller imbalance is not worth forcing clients to reconnect.
+"""
+STEPS: Final = 12
+"""The approximate number of seconds that a node takes to redirect its excess clients.
+
+Redirecting clients gradually avoids a burst of reconnections.
+"""
+MOVES_PER_S_MAX: Final = 200
+"""The number of clients that all nodes together redirect per second.
+
+A new node may receive all of them, and needs up to half of a core for their handshakes.
+"""
+
+NEAR_NS: Final = 20_000_000
+"""The longest round trip to a learner that is offered to clients.
+
+The zones of a region are a few milliseconds apart. A learner in another region serves the clients
+that are configured with its address.
+"""
+MISSING_NS: Final = 60_000_000_000
+"""How long a node that has fallen silent may still have clients.
+
+Python clients and agents move within seconds. The rest allows for clients that wait for a keepalive
+to time out.
+"""
+LOST_NS: Final = 15 * 60 * 1_000_000_000
+"""How long a learner that has disappeared without stopping is still listed.
+
+The time is long enough for an alert. It is limited because a learner can be discarded without
+telling the cluster.
+"""
+
+
+class ClientRebalance:
+    """Tracks the client counts of a node's peers and decides which clients to move."""
+
+    def __init__(self, random: Callable[[], float]) -> None:
+        """``random`` must return numbers in [0, 1)."""
+        self._random = random
+        self._reports: dict[str, tuple[int, int]] = {}
+        """The client count of each peer and the time of its report, by address."""
+        self._peers: frozenset[str] = frozenset()
+        self._quiet_since_ns = 0
+        """The time at which ``_peers``, the addresses with a recent report, last changed."""
+        self._pace = 0
+        """The number of clients to move per second, or 0 if no rebalance is under way."""
+
+    def reported(self, address: str, clients: int, now_ns: int) -> None:
+        """Record the client count that the node at ``address`` reported."""
+        self._reports[address] = clients, now_ns
+
+    def retain(self, addresses: Container[str]) -> None:
+        """Forget the reports of all other nodes, so that no client is sent to a lost node."""
+        self._reports = {
+            address: report for address, report in self._reports.items() if address in addresses
+        }
+
+    def due(self, own: int, now_ns: int) -> list[str]:
+        """Return a target address for each client that should be moved now.
+
+        ``own`` is the number of clients on this node. Call this method once per second.
+        """
+        peers = {
+            address: count
+            for address, (count, reported_ns) in self._reports.items()
+            if now_ns - reported_ns < REPORT_NS
+        }
+        if self._peers != peers.keys():
+            self._peers = frozenset(peers)
+            self._quiet_since_ns = now_ns
+
+        share = (own + sum(peers.values())) / (len(peers) + 1)  # The average per node.
+        surplus = int(own - share)
+        # Also consider how far the emptiest peer is below its share. In a large cluster, a new and
+        # empty node leaves each of the others only slightly above its own.
+        deviation = max(own - share, share - min(peers.values(), default=own))
+        is_uneven = deviation > DEVIATION_MAX * share and deviation >= DEVIATION_MIN
+
+        is_quiet = now_ns - self._quiet_since_ns >= QUIET_NS
+        is_under_way = self._pace > 0
+        should_move = is_under_way or is_uneven
+        if not is_quiet or surplus <= 0 or not should_move:
+            self._pace = 0
+            return []
+
+        if not is_under_way:
+            self._pace = math.ceil(surplus / STEPS)
+            log.info(
+                "This node has %d clients and is moving %d of them to other nodes.", own, surplus
+            )
+
+        # The nodes that are above their share divide ``MOVES_PER_S_MAX`` among themselves.
+        senders = 1 + sum(1 for count in peers.values() if count > share)
+        own_limit = max(1, MOVES_PER_S_MAX // senders)
+
+        addresses: list[str] = []
+        for _ in range(min(surplus, self._pace, own_limit)):
+            target = self._pick_target(peers, share)
+            peers[target] += 1
+            addresses.append(target)
+        return addresses
+
+    def _pick_target(self, peers: dict[str, int], share: float) -> str:
+        """Pick a peer at random, in proportion to the number of clients that it lacks.
+
+        A peer that clients cannot reach stays empty. Always picking the emptiest peer would
+        therefore keep the clients from moving to any other peer.
+        """
+        lacking = [max(0.0, share - count) for count in peers.values()]
+        bounds = list(accumulate(lacking))
+        drawn = self._random() * bounds[-1]
+        return list(peers)[bisect(bounds, drawn)]
+
+
+class ReadyLearner(NamedTuple):
+    """A learner, and the time at which it last reported that it accepts clients."""
+
+    hello: PeerHello
+    at_ns: int
+
+
+class Learners:
+    """One node's knowledge of which learners may have clients, and which should get more."""
+
+    def __init__(self) -> None:
+        self._ready: dict[str, ReadyLearner] = {}
+        """The learners that have not stopped, by name."""
+
+    def ready(self, hello: PeerHello, now_ns: int) -> None:
+        """Record that a learner accepts clients, and forget those that have long been silent."""
+        self._ready = self.heard_within(LOST_NS, now_ns)
+        self._ready[hello.name] = ReadyLearner(hello, now_ns)
+
+    def stopped(self, name: str) -> None:
+        """Record that a learner has moved its clients and stopped."""
+        self._ready.pop(name, None)
+
+    def heard_within(self, age_ns: int, now_ns: int) -> dict[str, ReadyLearner]:
+        """Return the learners whose latest report is more recent than ``age_ns``, by name."""
+        return {name: each for name, each in self._ready.items() if now_ns - each.at_ns < age_ns}
+
+    def serving(self, now_ns: int) -> set[str]:
+        """Return the names of the learners that may have clients."""
+        return set(self.heard_within(MISSING_NS, now_ns))
+
+    def offered(self, near: Iterable[PeerHello], now_ns: int) -> tuple[str, ...]:
+        """Return the addresses of those learners in ``near`` that accept clients."""
+        ready = self.heard_within(REPORT_NS, now_ns)
+        addresses = [hello.address for hello in near if hello.name in ready and hello.address]
+        return tuple(sorted(addresses))
 
 
 class ClientCounts:

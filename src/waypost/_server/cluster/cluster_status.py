@@ -15,9 +15,9 @@ from waypost._protocol.native.admin_wire import (
     MemberView,
 )
 from waypost._protocol.problems import NodeProblem
+from waypost._server.cluster.client_counts import ReadyLearner
 from waypost._server.cluster.engine_factory import ETCD
-from waypost._server.cluster.learners import ReadyLearner
-from waypost._server.cluster.trusted_nodes import TrustedNodes
+from waypost._server.cluster.security import TrustedNodes
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peer_frames import PeerHello
 from waypost._server.transport.peers import Peers

@@ -14,7 +14,7 @@ from waypost._consensus.core.epoch import Epoch
 from waypost._os.rng import random
 from waypost._protocol.versions import V1
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.directory_identity import (
+from waypost._server.cluster.data_directory import (
     generate_nid,
 )
 from waypost._server.cluster.engine_factory import (
@@ -22,8 +22,7 @@ from waypost._server.cluster.engine_factory import (
 )
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster, own_hello
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand
-from waypost._server.engine.etcd.participant import Participant
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand, Participant
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.cluster_version import InitialVersion
 from waypost._server.registry.node import Node
@@ -118,7 +117,7 @@ async def _replay_log(node: Node, engine: MemberEngine, external_logs: EtcdOnDem
     Returns:
         True if the registry is new, which means that its log is empty and no node is running.
     """
-    from waypost._server.engine.etcd.admission import require_secret
+    from waypost._server.engine.etcd.preflight import require_secret
 
     try:
         # ``present`` is the connection to the current epoch. It was created with the engine.
@@ -188,7 +187,7 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
 
 def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
     """Stop a diskless node if the registry requires a secret that the node does not have."""
-    from waypost._server.engine.etcd.admission import require_secret
+    from waypost._server.engine.etcd.preflight import require_secret
 
     try:
         require_secret(node)

@@ -21,9 +21,12 @@ from waypost._os.rng import random
 from waypost._protocol.access.certificates import signing_request
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.access.identities import sha256_of
-from waypost._server.cluster.bootstrap_requests import redeem_invite
-from waypost._server.cluster.data_files import check_data_files
-from waypost._server.cluster.directory_identity import DirectoryIdentity, member_identity
+from waypost._server.cluster.bootstrap import redeem_invite
+from waypost._server.cluster.data_directory import (
+    DirectoryIdentity,
+    check_data_files,
+    member_identity,
+)
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import (
     ClusterSecret,

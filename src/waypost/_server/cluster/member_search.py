@@ -19,7 +19,7 @@ from typing import Final, Literal, NamedTuple
 
 from waypost._consensus.core.epoch import Peer
 from waypost._protocol.native.frames import encode_frame
-from waypost._server.cluster.bootstrap_requests import send_request
+from waypost._server.cluster.bootstrap import send_request
 from waypost._server.cluster.second_registry import CLAIM_EVERY_S, send_claim
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.runtime.wakeups import wakeups

@@ -28,9 +28,9 @@ from waypost._server.catalog.renumbering import renumber, unused_revision
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.trust import Trust
-from waypost._server.cluster.data_files import check_not_nested
-from waypost._server.cluster.directory_identity import (
+from waypost._server.cluster.data_directory import (
     DirectoryIdentity,
+    check_not_nested,
     generate_nid,
     write_identity,
 )

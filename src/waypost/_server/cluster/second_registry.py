@@ -23,8 +23,8 @@ from waypost._net.host_names import connect_to_any, server_names
 from waypost._net.host_port import split_host_port
 from waypost._protocol.native.frames import encode_frame
 from waypost._protocol.problems import NodeProblem
-from waypost._server.cluster.bootstrap_requests import StartupConnection
-from waypost._server.cluster.directory_identity import (
+from waypost._server.cluster.bootstrap import StartupConnection
+from waypost._server.cluster.data_directory import (
     DirectoryIdentity,
     read_identity,
     write_identity,

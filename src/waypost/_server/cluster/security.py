@@ -17,33 +17,204 @@ The log's decisions are in ``catalog.trust``, and each node updates its ``NodeKe
     previous      The replaced secret. It is cleared when the rotation is finished.
     is_reopened   Whether an admin lets nodes connect without the secret again. The node stores
                   this as ``NodeKeys.is_optional``.
+
+Send a new cluster secret to the other nodes before the cluster starts to use it.
+
+The nodes authenticate each other with the cluster secret. To *stage* a secret is to store it on a
+node without using it yet. Once the nodes have staged it, ``ClusterSecurity`` activates it with a
+log entry. That entry contains only the secret's *fingerprint*, which does not reveal the secret.
+
+Record in the log which nodes the cluster trusts.
+
+In a cluster with a secret, each node also has a key pair of its own. *Key* here means the hash of a
+node's public key. The log records the key when the node is *admitted*, and revokes it permanently
+when the node is *dismissed*. ``catalog.trust`` has the result.
+
+An *epoch* is a section of the log with fixed members, so every membership change starts a new one.
+A *learner* is a node that follows the log without being a member.
 """
 
 import contextlib
 from typing import Final
 
+import msgspec
+
+from waypost._consensus.core.epoch import Epoch
 from waypost._protocol.access.certificates import key_hash, requested_key
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
-from waypost._protocol.native.commands import AdmitNode, RotateSecret, Secure
-from waypost._server.cluster.peer_calls import PeerCalls
-from waypost._server.cluster.secret_staging import SecretStaging
-from waypost._server.cluster.trusted_nodes import TrustedNodes, commit_all
+from waypost._protocol.native.commands import AdmitNode, Command, DismissNode, RotateSecret, Secure
+from waypost._server.cluster.peer_calls import STAGE, PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
-from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
+from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, Principal
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.wakeups import wakeups
-from waypost._server.transport.peer_frames import Admitted, Invited
+from waypost._server.transport.peer_frames import Admitted, Invited, encode
 from waypost._server.transport.peers import Peers
-from waypost.errors import Invalid, Rejected, WaypostError, none_of
+from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
+
+_decode_texts = msgspec.msgpack.Decoder(list[str]).decode
 
 _UPDATE_EVERY_S: Final = 0.25
 """How often ``keep_up_to_date`` looks for changes.
 
 The interval is short so that a removed node loses access quickly.
 """
+
+
+class SecretStaging:
+    """Sends ``STAGE`` requests to the peers, and answers theirs."""
+
+    def __init__(self, node: Node, engine: MemberEngine, peers: Peers, calls: PeerCalls) -> None:
+        self._node = node
+        self._secrets = node.keys
+        self._engine = engine
+        self._peers = peers
+        self._calls = calls
+        calls.serve(STAGE, self._handle_stage)
+
+    async def stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
+        """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
+        await self._secrets.stage(secret)
+        for nid, name in nodes.items():
+            await self._call_stage(nid, name, [secret.fingerprint, secret.text])
+
+    async def peer_has_secret(self, nid: int, name: str, secret: ClusterSecret) -> bool:
+        """Ask a peer whether it uses or has staged a secret. Only the fingerprint is sent."""
+        no_text = ""
+        return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
+
+    async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
+        """Call ``_handle_stage`` on a peer, and raise ``Rejected`` if the peer is unavailable."""
+        try:
+            return await self._calls.call(nid, STAGE, encode(request))
+        except Unavailable as error:
+            raise Rejected(
+                f"Node {name} cannot receive the secret. {error.message} Every member must be up "
+                "and run this version. Remove a lost member, or exclude it from the rotation "
+                "with --without."
+            ) from None
+
+    async def _handle_stage(self, src: int, body: bytes) -> bytes:
+        """Stage the secret that a peer sends, if any, and report whether this node has it.
+
+        The request is ``[fingerprint, text]``. An empty text only asks about the fingerprint.
+        """
+        fingerprint, text = _decode_texts(body)
+        # Catch up with the log before staging the secret. Applying an earlier secret change
+        # discards all staged secrets, so the new secret would otherwise be lost.
+        await self._node.barrier()
+
+        if text:
+            # Only an authenticated member may stage a secret, because staging is enough to take
+            # over this node: if a peer connects with a staged secret, ``Peers.accept`` assumes
+            # that the log has activated it, and switches to it without waiting for the entry.
+            # In a cluster that has no secret yet, a peer without one counts as verified.
+            is_member = src in self._engine.member_status.epoch.members
+            if not is_member or not self._peers.is_verified(src):
+                raise Rejected("Only a member that has the current secret may propose a new one.")
+            await self._secrets.stage(ClusterSecret(text))
+
+        present_and_staged = self._secrets.trusted
+        has_secret = any(secret.fingerprint == fingerprint for secret in present_and_staged)
+        return b"yes" if has_secret else b""
+
+
+class TrustedNodes:
+    """Keeps the node keys in the log consistent with the cluster's members and learners."""
+
+    def __init__(
+        self, node: Node, engine: MemberEngine, peers: Peers, principal: Principal
+    ) -> None:
+        """Create the recorder, which writes to the log as ``principal``."""
+        self._node = node
+        self._engine = engine
+        self._peers = peers
+        self._principal = principal
+
+    async def record_nodes(self) -> None:
+        """Write the keys of new nodes to the log, and revoke the keys of removed nodes.
+
+        This method must run before every membership change. An epoch lists only the nodes that the
+        most recent change removed, so after another change, their keys could no longer be found.
+        """
+        commands = self.unrecorded_changes()
+        if commands:
+            await commit_all(self._node, self._principal, commands)
+
+    async def dismiss_learner(self, name: str) -> bool:
+        """Revoke the keys of the learners with this name. Return False if there are none."""
+        await self.record_nodes()
+        epoch = self._engine.member_status.epoch
+        commands: list[Command] = [
+            DismissNode(key, name, epoch.number)
+            for key, admitted in self._node.catalog.trust.admitted.items()
+            if admitted.name == name and admitted.nid not in epoch.members
+        ]
+
+        if commands:
+            await commit_all(self._node, self._principal, commands)
+        return bool(commands)
+
+    def unrecorded_changes(self) -> list[Command]:
+        """Return the commands that admit the new nodes and dismiss the removed members."""
+        status = self._engine.member_status
+        commands = self._admissions(status.epoch)
+        # Revoke the keys of removed members only after a majority of the new members has stored the
+        # old log entries. Until then, the new members may need to fetch those entries from the
+        # removed members.
+        if status.released:
+            commands += self._dismissals(status.epoch)
+        return commands
+
+    def _admissions(self, epoch: Epoch) -> list[Command]:
+        """Return a command for each member or connected node whose key the log does not have."""
+        trust = self._node.catalog.trust
+        me = self._peers.me
+
+        admissions = {
+            nid: AdmitNode(peer.key, peer.name, nid) for nid, peer in epoch.members.items()
+        }
+        # A diskless node has a new key after every start, and publishes that key in etcd instead.
+        for hello in self._peers.present:
+            if hello.has_disk:
+                admissions[hello.nid] = AdmitNode(hello.key, hello.name, hello.nid)
+        if me.has_disk:
+            admissions[me.nid] = AdmitNode(self._node.keys.key_hash, me.name, me.nid)
+
+        # An invite admits a key before the node has an id. That key is recorded again with the id.
+        recorded = [key for key, admitted in trust.admitted.items() if admitted.nid]
+        known = {b"", *trust.dismissed, *recorded}  # A node without a key has nothing to record.
+        return [command for command in admissions.values() if command.node_key not in known]
+
+    def _dismissals(self, epoch: Epoch) -> list[Command]:
+        """Return a command for each member that ``epoch`` has removed and whose key is valid."""
+        trust = self._node.catalog.trust
+        previous_members = epoch.sources
+
+        commands: list[Command] = []
+        for nid in previous_members.keys() - epoch.members.keys():
+            key = trust.key_of(nid, previous_members)
+            if key and key not in trust.dismissed:
+                commands.append(DismissNode(key, previous_members[nid].name, epoch.number))
+        return commands
+
+    def admitted_by(self, nid: int) -> str:
+        """Return how a node was admitted: "invite", "secret", or "" if unknown."""
+        for admitted in self._node.catalog.trust.admitted.values():
+            if admitted.nid == nid:
+                return "invite" if admitted.is_invited else "secret"
+        return ""
+
+
+async def commit_all(node: Node, principal: Principal, commands: list[Command]) -> None:
+    """Write commands to the log, and raise the error of the first one that is refused."""
+    done = await write_for(node, principal, commands, is_repeated=True)
+    for outcome in done.outcomes:
+        unwrap(outcome)
 
 
 class ClusterSecurity:

@@ -5,53 +5,69 @@ A node keeps its data in a data directory, in memory, or in etcd (see ``diskless
 
 An *epoch* is a section of the log with fixed members and a fixed engine. The *lineage* is an id for
 the log's history. It equals the cluster id until a disaster recovery assigns a new lineage.
+
+Establish at startup who a node is and which cluster it belongs to.
+
+A data directory belongs to one node. Its *identity* file has the cluster id, the node id (``nid``)
+and the node name, and a node with a different name cannot use the directory. If the identity has no
+cluster yet, the node first joins or bootstraps a cluster (see ``bootstrap``).
+
+An *epoch* is a section of the log with fixed members and a fixed engine.
+
+Delay the start of a node's client listeners until the node has caught up with its peers.
+
+A node without any data waits indefinitely. A restarted node waits only for a limited time, and
+then serves the state from its disk.
 """
 
+import asyncio
 import contextlib
 import logging
 import secrets
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from waypost._consensus.core.contract import Boot
-from waypost._consensus.storage.disk import Disk
+from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.storage.disk import NO_ROOM, Disk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
 from waypost._os.rng import random
-from waypost._protocol.versions import V1
+from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.snapshot_format import load
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.directory_identity import (
+from waypost._server.cluster.bootstrap import BootstrapResult, NewNode, find_cluster
+from waypost._server.cluster.data_directory import (
     IDENTITY,
     DirectoryIdentity,
+    WatchedDisk,
+    generate_nid,
+    read_identity,
     unreadable_identity,
+    write_identity,
 )
 from waypost._server.cluster.diskless_startup import open_diskless_node
 from waypost._server.cluster.engine_factory import (
+    ALONE,
     create_engine,
     engine_in_memory,
+    single_node_epoch,
 )
 from waypost._server.cluster.node_config import NodeConfig, validate_config
 from waypost._server.cluster.peer_health import missing_members
 from waypost._server.cluster.peer_nodes import Cluster, own_hello
-from waypost._server.cluster.second_registry import ClaimGuard, is_implicit
-from waypost._server.cluster.startup_identity import (
-    compare_options,
-    establish_identity,
-    update_identity,
-)
-from waypost._server.cluster.watched_disk import WatchedDisk
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand
-from waypost._server.engine.etcd.participant import Participant
+from waypost._server.cluster.second_registry import ClaimGuard, claimed_error, is_implicit
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand, Participant
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.registry.cluster_version import InitialVersion
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
 from waypost._server.registry.settings import NodeSettings
@@ -59,6 +75,181 @@ from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid
 
 log = logging.getLogger("waypost.cluster")
+
+_server_log = logging.getLogger("waypost.server")
+
+CHECK_EVERY_S: Final = 0.01
+"""How often a starting node checks whether it has caught up with its peers.
+
+A longer interval would slow down every startup.
+"""
+LEADER_WAIT_NS: Final = 1_000_000_000
+"""How long a restarted node looks for a leader before it serves the state from its disk.
+
+That state may be older than the one that a client got from another node, and most clients cannot
+detect this. The wait is long enough to connect to the peers and hold one election.
+"""
+CATCH_UP_NS: Final = 5_000_000_000
+"""How long a restarted node that has found a leader may catch up before it serves its state.
+
+The limit lets a node that cannot catch up report its status.
+"""
+WARN_EVERY_NS: Final = 5_000_000_000
+"""How often a starting node logs that it is still waiting for its peers.
+
+A normal election finishes well within this interval, so a normal startup logs no warning.
+"""
+
+
+async def establish_identity(
+    config: NodeConfig, disk: Disk, port: NativePort | None
+) -> DirectoryIdentity:
+    """Return the data directory's identity.
+
+    If necessary, first create the identity file, and join or bootstrap a cluster.
+    """
+    identity = read_identity(disk, config.data_dir)
+    if identity is None:
+        identity = _new_identity(config)
+        write_identity(disk, identity)
+
+    if identity.node != config.name:
+        raise Invalid(
+            f"{config.data_dir} belongs to node {identity.node!r}, not {config.name!r}. Pass "
+            f"--name {identity.node}, or use a separate directory for this node.",
+            field="name",
+        )
+    if identity.claimed_by:
+        raise claimed_error(identity, config.data_dir)
+
+    if not identity.cluster:
+        identity = await _find_cluster(config, disk, identity, port)
+    return identity
+
+
+def _new_identity(config: NodeConfig) -> DirectoryIdentity:
+    """Build the identity of a node that has yet to find its cluster, or that forms its own."""
+    nid = generate_nid()
+    if config.names_cluster:
+        return DirectoryIdentity(cluster="", node=config.name, nid=nid, has_peers=True)
+
+    cluster = secrets.token_hex(8)
+    return DirectoryIdentity(
+        cluster=cluster,
+        node=config.name,
+        nid=nid,
+        epoch=single_node_epoch(int(cluster, 16), nid, config.name),
+        bootstraps_secured=config.must_be_secured,
+        initial_version=NEWEST,
+    )
+
+
+async def _find_cluster(
+    config: NodeConfig, disk: Disk, identity: DirectoryIdentity, port: NativePort | None
+) -> DirectoryIdentity:
+    """Join or bootstrap a cluster, store it in the identity file, and return the new identity."""
+    if port is None or not config.names_cluster:
+        raise Invalid(
+            f"{config.data_dir} was created for a cluster but has not joined one yet. Start the "
+            "node with --cluster or --join.",
+            field="cluster",
+        )
+    updated = identity
+
+    def commit(cluster: BootstrapResult) -> None:
+        nonlocal updated
+        updated = msgspec.structs.replace(
+            identity,
+            cluster=cluster.cluster,
+            epoch=cluster.epoch,
+            addresses=cluster.addresses,
+            bootstraps_secured=cluster.bootstraps_secured,
+            initial_version=cluster.initial_version,
+        )
+        write_identity(disk, updated)
+
+    node = NewNode(
+        name=config.name,
+        nid=identity.nid,
+        address=config.address,
+        members=config.initial_cluster,
+        seeds=config.seeds,
+        engine=config.engine if len(config.initial_cluster) > 1 else ALONE,
+        must_be_secured=config.must_be_secured,
+    )
+    await find_cluster(node, port, commit)
+    return updated
+
+
+def compare_options(config: NodeConfig, me: int, epoch: Epoch | None) -> None:
+    """Reject or report the options that contradict the members in the data directory."""
+    if epoch is None:
+        return
+    if config.seeds and epoch.number == 1 and set(epoch.members) == {me}:
+        raise Invalid(
+            f"{config.data_dir} already contains a single-node registry, so this node cannot join "
+            "a cluster. Empty the directory to join, or remove --join to keep that registry.",
+            field="join",
+        )
+
+    names = sorted(peer.name for peer in epoch.members.values())
+    # A node that is still joining knows only the members that preceded it.
+    if config.initial_cluster and sorted(config.initial_cluster) != names and me in epoch.members:
+        if set(names) < set(config.initial_cluster):
+            advice = "The other nodes join when you start them with empty data directories."
+        else:
+            advice = (
+                "The option does not change the members of an existing cluster. Use 'waypost "
+                "serve --join' or 'waypost cluster remove' for that."
+            )
+        log.warning(
+            "--cluster lists %s, but the members in %s are %s. %s",
+            ", ".join(sorted(config.initial_cluster)),
+            config.data_dir,
+            ", ".join(names),
+            advice,
+        )
+
+    if config.follows_only and me in epoch.members:
+        log.warning("Ignoring --learner because this node is already a voting member.")
+
+
+def update_identity(disk: Disk, identity: DirectoryIdentity, boot: Boot, fingerprint: str) -> None:
+    """Record in the identity file whether the node has peers, and which secret it uses.
+
+    The next startup needs both to detect and repair damage. A full disk postpones the update.
+    """
+    epoch = boot.newest_epoch
+    has_peers = identity.has_peers
+    if epoch is not None:
+        has_peers = set(epoch.members) != {identity.nid}
+    updated = msgspec.structs.replace(identity, has_peers=has_peers, fingerprint=fingerprint)
+
+    try:
+        if updated != identity:
+            write_identity(disk, updated)
+    except OSError as error:
+        if error.errno not in NO_ROOM:
+            raise
+
+
+async def wait_for_peers(node: Node, clock: Callable[[], int]) -> None:
+    """Wait until the node has caught up, or has data and cannot catch up soon."""
+    started_ns = clock()
+    warned_ns = started_ns
+    while node.is_blank or _may_still_catch_up(node, clock, started_ns):
+        if clock() - warned_ns > WARN_EVERY_NS:
+            warned_ns = clock()
+            _server_log.warning("Waiting for the other nodes: %s", node.unready_reason)
+        await asyncio.sleep(CHECK_EVERY_S)
+
+
+def _may_still_catch_up(node: Node, clock: Callable[[], int], started_ns: int) -> bool:
+    """Return True if the node's data has an unknown age, and the wait is not over yet."""
+    if node.age_ms != AGE_UNKNOWN_MS:
+        return False
+    limit_ns = CATCH_UP_NS if node.engine.status.leader else LEADER_WAIT_NS
+    return clock() - started_ns < limit_ns
 
 
 class _NodeParts(NamedTuple):

@@ -26,10 +26,9 @@ from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
 from waypost._protocol.problems import NodeProblem
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
-from waypost._server.engine.member_runner import MemberRunner
+from waypost._server.engine.member_runner import RECOVERING, MemberRunner
 from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
-from waypost._server.engine.status_reports import RECOVERING
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers

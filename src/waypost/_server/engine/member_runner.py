@@ -10,35 +10,164 @@ The consensus *member* is a state machine that does no I/O. Every event takes th
 The *sink* is the part of the node that applies committed entries and receives the results of its
 requests. An *epoch* is a part of the log that has one set of members and one kind of storage. An
 *external log* is stored in etcd instead of being replicated by the nodes.
+
+Tracks the faults that keep a node's engine from accepting writes.
+
+Tracks the epoch changes that this node has requested, until their results arrive.
+
+An *epoch* is a part of the log that has one set of members and one kind of storage. Adding a
+member, for example, starts a new epoch.
+
+Reports the status of a consensus member, as an ``EngineStatus`` and in the node's log.
+
+An *epoch* is a part of the log that has one set of members and one kind of storage. An *external
+log* is stored in etcd. It has no leader, because every node appends to it directly.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable
-from typing import Concatenate, ParamSpec
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from typing import Concatenate, Final, ParamSpec
 
 from waypost._consensus.core.contract import Done, SnapshotMeta, Write
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
+from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.engine.disk_thread import DiskThread
-from waypost._server.engine.epoch_changes import EpochChanges
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
-from waypost._server.engine.health import EngineHealth
 from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
-from waypost._server.engine.status_reports import log_status_change
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import Sink
 from waypost._server.registry.peer_interfaces import LogPeers
-from waypost._server.registry.writes.errors import unapplied
+from waypost._server.registry.writes.errors import refusal, unapplied
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.runtime.wakeups import wakeups
 from waypost.errors import CorruptData, Unavailable, WaypostError
 
-P = ParamSpec("P")
 log = logging.getLogger("waypost.consensus")
+
+RECOVERING: Final = (
+    "This node's disk has lost data or was restored from an old copy, so the node does not vote. "
+    "It recovers by itself once it reaches every other member and a leader. Start any member "
+    "that is down."
+)
+
+P = ParamSpec("P")
+
+
+class EngineHealth:
+    """The faults of an engine. The engine and its runner set the attributes.
+
+    There are three faults, of increasing severity:
+
+    - A full disk makes the node read-only until there is space again.
+    - A lost log file makes the node read-only for as long as it runs.
+    - A fatal error stops the node.
+    """
+
+    __slots__ = ("failure", "file_loss", "is_writable")
+
+    def __init__(self) -> None:
+        self.is_writable = True
+        """False while the disk is full or read-only, and after a log file was lost."""
+        self.file_loss = ""
+        """The message that reports a lost log file, or "" if no file was lost."""
+        self.failure: BaseException | None = None
+        """The fatal error that stopped this node, or None."""
+
+    def problems(self) -> Iterator[NodeProblem]:
+        """Yield the current faults as problems of the node."""
+        if self.failure is not None:
+            message = "This node has failed and is read-only. Check its log and restart it."
+            yield NodeProblem("ComponentDown", "critical", message, "log")
+
+        if self.file_loss:
+            yield NodeProblem("ComponentDown", "critical", self.file_loss, "data directory")
+        elif not self.is_writable:
+            message = "The disk is full or failing, so this node is read-only. Free up some space."
+            yield NodeProblem("DiskFull", "critical", message)
+
+    def refusal(self, *, is_in_doubt: bool = False, is_led_elsewhere: bool = False) -> WaypostError:
+        """Return the error for a request that the engine could not complete.
+
+        Args:
+            is_in_doubt: Whether the write may still be committed.
+            is_led_elsewhere: Whether another node is probably the leader.
+        """
+        # A leader with a full disk tries to transfer leadership. The write may succeed on the new
+        # leader, so the error then asks for a retry and does not blame the disk.
+        may_retry = self.is_writable or is_led_elsewhere
+        return refusal(self.failure, is_writable=may_retry, is_in_doubt=is_in_doubt)
+
+
+class EpochChanges:
+    """The pending epoch changes of a node."""
+
+    def __init__(self, health: EngineHealth) -> None:
+        self._health = health
+        self._results: dict[int, asyncio.Future[None]] = {}
+        """The future of each pending change, by request id."""
+        self._last_request_id = -1
+        """Counts down, because the driver recognizes an epoch change by its negative id."""
+
+    @contextmanager
+    def pending(self) -> Generator[tuple[int, asyncio.Future[None]]]:
+        """Yield the request id for a new change, and the future that receives its result."""
+        self._last_request_id -= 1
+        request_id = self._last_request_id
+        result: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._results[request_id] = result
+        try:
+            yield request_id, result
+        finally:
+            self._results.pop(request_id, None)
+
+    def complete(self, done: Done) -> None:
+        """Resolve the future of a change, unless its caller has stopped waiting."""
+        result = self._results.get(done.request_id)
+        if result is None or result.done():
+            return
+
+        if done.what == "committed":
+            result.set_result(None)
+        else:
+            result.set_exception(self._health.refusal(is_in_doubt=done.what == "unknown"))
+
+    def reject_all(self) -> None:
+        """Fail all pending changes, because the node is shutting down."""
+        for result in self._results.values():
+            if not result.done():
+                result.set_exception(Unavailable("This node is shutting down. Try another node."))
+
+
+def log_status_change(before: MemberStatus, now: MemberStatus, *, is_external: bool) -> None:
+    """Log the start or end of a recovery, and a change of leader, epoch or role."""
+    was_recovering = before.role == "recovering"
+    is_recovering = now.role == "recovering"
+    if is_recovering and not was_recovering:
+        log.error("%s", RECOVERING)
+    elif was_recovering and not is_recovering:
+        log.warning("This node has recovered its lost data from the other members.")
+
+    epoch = now.epoch
+    if before.leader != now.leader or before.epoch.number != epoch.number:
+        write = log.info
+        summary = "all nodes write directly" if is_external else _describe_leader(now)
+    elif before.role != now.role:
+        write = log.debug
+        summary = f"this node's role is {now.role}"
+    else:
+        return
+    write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)
+
+
+def _describe_leader(status: MemberStatus) -> str:
+    leader = status.epoch.members.get(status.leader)
+    return f"the leader is {leader.name}" if leader else "there is no leader"
 
 
 class MemberRunner:

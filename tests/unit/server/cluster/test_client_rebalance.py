@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from waypost._server.cluster.client_rebalance import MOVES_PER_S_MAX, QUIET_NS, ClientRebalance
+from waypost._server.cluster.client_counts import MOVES_PER_S_MAX, QUIET_NS, ClientRebalance
 
 S = 1_000_000_000
 QUIET_S = QUIET_NS // S

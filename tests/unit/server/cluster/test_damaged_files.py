@@ -11,7 +11,7 @@ import pytest
 
 from waypost._protocol.native.commands import PutKey
 from waypost._server.app import Server
-from waypost._server.cluster.data_files import check_data_files
+from waypost._server.cluster.data_directory import check_data_files
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost._server.config import ServerConfig

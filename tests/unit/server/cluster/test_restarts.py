@@ -9,7 +9,7 @@ from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
 from waypost._protocol.versions import NEWEST
 from waypost._server.cluster.inspection import inspect_directory
-from waypost._server.engine.status_reports import RECOVERING
+from waypost._server.engine.member_runner import RECOVERING
 from waypost._server.registry import cluster_version
 from waypost._server.registry.auth import access_warnings
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS

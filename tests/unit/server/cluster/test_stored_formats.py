@@ -12,7 +12,7 @@ from tests.support.processes import FREE_PORTS, Cli
 from waypost._cli.doctor.machine import check_data
 from waypost._consensus.storage import records
 from waypost._server.catalog import snapshot_format
-from waypost._server.cluster.directory_identity import FORMAT
+from waypost._server.cluster.data_directory import FORMAT
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.cluster.node_config import NodeConfig
 from waypost.errors import CorruptData

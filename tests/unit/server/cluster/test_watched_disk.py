@@ -10,15 +10,15 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._server.cluster import watched_disk
+from waypost._server.cluster import data_directory
+from waypost._server.cluster.data_directory import WatchedDisk
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.cluster.watched_disk import WatchedDisk
 from waypost.errors import ReadOnly
 
 
 @pytest.fixture(autouse=True)
 def check_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watched_disk, "CHECK_EVERY_S", 0.005)
+    monkeypatch.setattr(data_directory, "CHECK_EVERY_S", 0.005)
 
 
 def delete_segment(root: Path) -> None:

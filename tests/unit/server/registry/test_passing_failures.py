@@ -13,7 +13,7 @@ from waypost._cli.serve import command as serve
 from waypost._protocol.native.commands import ActFor, Command, LogBatch, PutKey
 from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.data_files import check_data_files
+from waypost._server.cluster.data_directory import check_data_files
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost.errors import StorageFailed, TimedOut

@@ -20,7 +20,7 @@ from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Attach, Expire, Register
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.snapshot_format import digest, dump, load
-from waypost._server.cluster import site_link, site_updates
+from waypost._server.cluster import site_links, site_updates
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
@@ -193,7 +193,7 @@ async def test_link_does_not_bring_back_an_instance_that_left_while_it_was_down(
     server: LocalServer, network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(site_updates, "HOLD_S", 0.0)
-    monkeypatch.setattr(site_link, "POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(site_links, "POLL_INTERVAL_S", 0.02)
     await lease(server, 1)
     relay = await network.relay(server)
     sites = (await network.site("near", far=relay.address)).registry._sites

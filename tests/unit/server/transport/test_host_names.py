@@ -19,7 +19,7 @@ from waypost._protocol.access.addresses import Address
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.frames import encode_frame
 from waypost._server.app import Server
-from waypost._server.cluster import bootstrap_requests
+from waypost._server.cluster import bootstrap
 from waypost._server.config import NodeConfig, ServerConfig
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.pki.node_keys import NodeKeys
@@ -219,7 +219,7 @@ async def test_last_known_address_survives_a_failed_lookup(
 async def test_slow_lookup_does_not_count_toward_connect_timeouts(
     names: NameServer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(bootstrap_requests, "REQUEST_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(bootstrap, "REQUEST_TIMEOUT_S", 1.0)
     config = NodeConfig(data_dir=str(tmp_path))
     server = Server(ServerConfig(node=config, native_port=0, http_port=None))
     await server.start()
@@ -236,7 +236,7 @@ async def test_slow_lookup_does_not_count_toward_connect_timeouts(
             open_connection(Address("slow-client", port), 1.0, ClientOrigin()),
             Probes(Dialer()).probe(check),
             Reachability(Dialer()).test("slow-provider", port, "127.0.0.1"),
-            bootstrap_requests.send_request(f"slow-seed:{port}", request, NodeKeys("", "new")),
+            bootstrap.send_request(f"slow-seed:{port}", request, NodeKeys("", "new")),
         )
         connection.abort("test finished")
     finally:

@@ -1,6 +1,6 @@
 """A read-only replica of a remote site's instances and routing rules.
 
-``cluster/site_link.py`` keeps the replica up to date. The replica is an ordinary catalog without
+``cluster/site_links.py`` keeps the replica up to date. The replica is an ordinary catalog without
 checks, keys or history, so the APIs can use the same code for local and remote sites.
 
 Invariants: Every record is tagged with the site's name. Only services with instances have rules.
