@@ -20,9 +20,10 @@ from unittest.mock import patch
 from waypost import Balancer
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
-from waypost._calls.balancer import CallRouter, router_of
+from waypost._calls.balancer import router_of
 from waypost._calls.call import AsyncCall
 from waypost._calls.route import Route
+from waypost._calls.router import CallRouter
 from waypost._client.consumer.service import LiveService
 from waypost._client.core import ClientCore
 from waypost._client.settings.options import ConnectOptions

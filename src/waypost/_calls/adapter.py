@@ -19,22 +19,14 @@ from waypost._calls.open_body import OpenBody
 from waypost._calls.request import CallRequest, HeaderItems, KeyFunction, key_in, text_of, values_in
 from waypost._calls.settings import EffectiveSettings
 from waypost._client.consumer.service import caller_key
-from waypost._net.host_port import join_host_port
 from waypost._protocol.calls.call_settings import CALLER_KEY
-from waypost._protocol.calls.call_target import REJECTED_HEADER, target_of
 from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import CONNECT, RESET, TIMEOUT
-from waypost.model import Instance
 
 TIMER_ACCURACY: Final = 0.95
 """The part of a timeout after which a library may report it. Some timers fire slightly early."""
 _R = TypeVar("_R")
-
-
-def is_refused_connection(error: BaseException) -> bool:
-    """Return True if an error, or any error that it wraps, shows that no program listens."""
-    return _has_cause(error, lambda cause: isinstance(cause, ConnectionRefusedError))
 
 
 def is_refused_certificate(error: BaseException) -> bool:
@@ -53,25 +45,6 @@ def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: i
         return False
     inner = error.__cause__, *error.args, *getattr(error, "exceptions", ())
     return matches(error) or any(_has_cause(cause, matches, depth - 1) for cause in inner)
-
-
-def is_from_other_service(instance: Instance, response: Any) -> bool:
-    """Return True if a response with status 421 says that another service has this address.
-
-    Waypost's hook in a server sends that response to a call that is meant for a different service.
-    """
-    target = target_of(instance.service, instance.host, instance.port)
-    return bool(response.headers.get(REJECTED_HEADER) == target)
-
-
-def why_misdirected(instance: Instance) -> str:
-    """Return the error message for a response that ``is_from_other_service``."""
-    return (
-        f"The server at {join_host_port(instance.host, instance.port)} is not "
-        f"{instance.service!r}, or its program is down, so it has rejected the call. Check its "
-        f"log. If it is another service, deregister the instance {instance.id}, or add a hook for "
-        "that name to the server."
-    )
 
 
 class CallAdapter(ABC, Generic[_R]):
@@ -130,13 +103,13 @@ class CallAdapter(ABC, Generic[_R]):
         path = self.target().partition("?")[0] or "/"
         return globs.match(f"{self.method} {path}") is not None
 
-    def affinity_key(self, source: str | KeyFunction) -> AffinityKey | None:
-        """Return the request's affinity key. ``source`` is the value of the setting ``key``."""
-        if isinstance(source, str):
-            return caller_key() if source == CALLER_KEY else key_in(self.headers(), source)
+    def affinity_key(self, setting: str | KeyFunction) -> AffinityKey | None:
+        """Return the request's affinity key. ``setting`` is the value of the setting ``key``."""
+        if isinstance(setting, str):
+            return caller_key() if setting == CALLER_KEY else key_in(self.headers(), setting)
         headers = {text_of(name).lower(): text_of(value) for name, value in self.headers()}
         path, _, query = self.target().partition("?")
-        return source(CallRequest(self.method, path, query, headers, self.body()))
+        return setting(CallRequest(self.method, path, query, headers, self.body()))
 
     # The responses
 
@@ -160,7 +133,7 @@ class CallAdapter(ABC, Generic[_R]):
 
     def is_refusal(self, error: Exception) -> bool:
         """Return True if an attempt was not sent because its connection was refused."""
-        return is_refused_connection(error)
+        return _has_cause(error, lambda cause: isinstance(cause, ConnectionRefusedError))
 
     def is_pool_full(self, _error: Exception, /) -> bool:
         """Return True if an attempt has failed while it waited for a free connection."""

@@ -1,29 +1,15 @@
 """Load-balancing settings, and the registry clients and routes that a process shares."""
 
-import os
-import weakref
 from collections.abc import Collection, Mapping, Sequence
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
 from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_keyed, validate_policy
 from waypost._calls.request import KeyFunction
-from waypost._calls.route import Route
-from waypost._calls.router import ServiceNames
-from waypost._calls.settings import EffectiveSettings
-from waypost._client.consumer.consumer_core import ConsumerCore, open_consumer
-from waypost._client.consumer.service import LiveService
-from waypost._client.settings.options import connect_options
-from waypost._client.settings.variables import NAMESPACE_VARIABLE
-from waypost._connection_files import ADDRESS_VARIABLE
+from waypost._calls.router import CallRouter
 from waypost._os.concealed import conceal
-from waypost._os.fork_safe import ForkSafeClient
-from waypost._os.forks import after_fork
-from waypost._os.threads import OsLock
 from waypost._protocol.calls.call_settings import (
     CALLER_KEY,
-    CallSettings,
     PolicyName,
     validate_key,
     validate_server_name,
@@ -33,9 +19,6 @@ from waypost.errors import Invalid
 if TYPE_CHECKING:
     from waypost._client.blocking import BlockingRegistry
     from waypost._client.registry import Registry
-
-_SETTINGS_MAX: Final = 256
-"""The number of different settings at which their cache is cleared, to bound memory use."""
 
 
 class Balancer:
@@ -183,7 +166,7 @@ def _checked_key(policy: PolicyName | PolicyFunction | None, key: object) -> obj
     return key
 
 
-def router_of(balancer: Balancer | None) -> "CallRouter":
+def router_of(balancer: Balancer | None) -> CallRouter:
     """Return the balancer's router, or a router with default settings if ``balancer`` is None."""
     if not isinstance(balancer, Balancer | None):  # pyright: ignore[reportUnnecessaryIsInstance]
         # Don't show the value, because a connection string may contain a token.
@@ -193,155 +176,3 @@ def router_of(balancer: Balancer | None) -> "CallRouter":
             field="balancer",
         )
     return (balancer or Balancer())._router  # pyright: ignore[reportPrivateUsage]
-
-
-class CallRouter(ServiceNames):
-    """Maps host names to routes, and holds the validated settings of one ``Balancer``."""
-
-    def __init__(
-        self,
-        registry: "str | Registry | BlockingRegistry | None",
-        *,
-        overrides: dict[str, Any],
-        services: Collection[str] | None,
-        pool_options: dict[str, Any],
-    ) -> None:
-        """Store the settings.
-
-        ``overrides`` has the call settings that the user has passed. ``pool_options`` has the
-        keyword arguments for ``ConsumerCore.service``, which filter and balance the instances. The
-        policy is in both, because it is a call setting that the pool applies.
-        """
-        super().__init__(services)
-        self._overrides = overrides
-        """The call settings that the user has passed, which replace those of a service."""
-        self._settings: dict[CallSettings, EffectiveSettings] = {}
-        """The combined settings for each set of settings that a service has declared."""
-        self._registry = registry
-        self._pool_options = pool_options
-        _shared.add(self)
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Leave the two caches of the base class, ``ServiceNames``, out of a pickle or a copy."""
-        return {**self.__dict__, "routes": {}, "_ordinary_until_s": {}}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
-        _shared.add(self)
-
-    def with_default_policy(self, policy: PolicyName) -> "CallRouter":
-        """Return a router that uses this policy unless the service or the balancer sets one."""
-        pool_options = self._pool_options | {"default_policy": policy}
-        return CallRouter(
-            self._registry,
-            overrides=self._overrides,
-            services=self._services,
-            pool_options=pool_options,
-        )
-
-    def settings_for(self, service: LiveService) -> EffectiveSettings:
-        """Return the current settings for a call to a service."""
-        declared = service.live_view.calls
-        settings = self._settings.get(declared)
-        if settings is None:
-            if len(self._settings) >= _SETTINGS_MAX:
-                self._settings.clear()
-            settings = EffectiveSettings(self._overrides, declared)
-            self._settings[declared] = settings
-        return settings
-
-    def route_to(self, name: str, tag: str = "") -> Route:
-        """Return the route to a service, without waiting for its instances to load."""
-        client = self._client()
-        # The client regularly releases the services that nobody calls. Drop their routes then.
-        client.on_sweep.add(_shared.drop_released)
-        pool_options = self._pool_options.copy()
-        if tag:
-            pool_options["tags"] = (*pool_options["tags"], tag)
-        return _shared.route(client.service(name, **pool_options))
-
-    def _client(self) -> ConsumerCore:
-        registry = self._registry
-        if registry is None or isinstance(registry, str):
-            address = registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))
-            return _shared.client(address).get()
-
-        # This import is lazy because it loads the code for registering instances, which a program
-        # that only makes calls does not need.
-        from waypost._client.blocking import current_core
-
-        return current_core(registry)
-
-
-class _SharedClients:
-    """The registry clients and routes that all HTTP clients in this process share.
-
-    Without sharing, every short-lived HTTP client would open a separate connection to the registry.
-    """
-
-    def __init__(self) -> None:
-        self._routers: weakref.WeakSet[CallRouter] = weakref.WeakSet()
-        self.forget()
-
-    def forget(self) -> None:
-        """Drop all clients and routes without closing them, as a child must after a fork."""
-        self._lock = OsLock()
-        self._clients: dict[tuple[str, str], ForkSafeClient[ConsumerCore]] = {}
-        self._routes: dict[LiveService, Route] = {}
-        for router in list(self._routers):
-            router.routes.clear()
-
-    def add(self, router: CallRouter) -> None:
-        with self._lock:
-            self._routers.add(router)
-
-    def drop_released(self) -> None:
-        """Remove the routes to the services that a client has released, and no longer watches.
-
-        The next call to such a service finds no route, and so watches the service again.
-        """
-        with self._lock:
-            self._routes = {
-                service: route for service, route in self._routes.items() if not service.is_released
-            }
-            for router in self._routers:
-                for host, route in router.routes.copy().items():
-                    if route.service.is_released:
-                        router.routes.pop(host, None)
-
-    def client(self, address: str) -> ForkSafeClient[ConsumerCore]:
-        """Return the client for an address and the current namespace, which may be a new one."""
-        key = address, os.environ.get(NAMESPACE_VARIABLE, "")
-        with self._lock:
-            if key not in self._clients:
-                options = connect_options(address)
-                self._clients[key] = ForkSafeClient(partial(open_consumer, options))
-            return self._clients[key]
-
-    def route(self, service: LiveService) -> Route:
-        """Return a service's route. Creating one also drops the routes that are out of use."""
-        with self._lock:
-            if service not in self._routes:
-                self._routes = {
-                    watched: route
-                    for watched, route in self._routes.items()
-                    if not (watched.is_closed or watched.is_released)
-                }
-                self._routes[service] = Route(service)
-            return self._routes[service]
-
-    def close(self) -> None:
-        """Close the shared registry clients.
-
-        The next request creates a new client from the current value of ``$WAYPOST``.
-        """
-        clients = self._clients
-        self.forget()
-        for client in clients.values():
-            client.close()
-
-
-_shared: Final = _SharedClients()
-shared_route: Final = _shared.route
-close_shared_clients: Final = _shared.close
-after_fork(_shared.forget)

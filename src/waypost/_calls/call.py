@@ -34,7 +34,7 @@ from abc import abstractmethod
 from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, TypeVar
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import RATE_LIMITS, Outcome, outcome_of_status
@@ -49,9 +49,8 @@ from waypost._balance.retries import (
     Return,
     Wait,
 )
-from waypost._calls import access_log, adapter
-from waypost._calls.adapter import TIMER_ACCURACY, CallAdapter
-from waypost._calls.balancer import CallRouter
+from waypost._calls import access_log
+from waypost._calls.adapter import TIMER_ACCURACY, CallAdapter, is_refused_certificate
 from waypost._calls.failover import Failover, Step
 from waypost._calls.open_body import OpenBody
 from waypost._calls.report import (
@@ -63,17 +62,17 @@ from waypost._calls.report import (
     observers,
 )
 from waypost._calls.route import Route
-from waypost._calls.settings import EffectiveSettings
+from waypost._calls.router import CallRouter
 from waypost._client.consumer.service import StartedCall
 from waypost._net.host_port import join_host_port
 from waypost._os.safe_logging import report_fault
 from waypost._protocol.access.mutual_tls import CHECK_CLOCKS, has_mutual_tls
-from waypost._protocol.calls.call_target import MISDIRECTED
+from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER, target_of
 from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.reports.statuses import CANCELED, FAILURES, status_of_http
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
-from waypost.model import InstanceId
+from waypost.model import Instance, InstanceId
 
 _R = TypeVar("_R")
 
@@ -84,77 +83,6 @@ CONNECT_S: Final = 2.0
 _CONNECT_S_MIN: Final = 0.5
 """The lower limit for that timeout in a short call. It allows a TLS handshake between regions."""
 _ENDED_BY_CALLER: Final = Return(ENDED_BY_CALLER)
-
-
-class KeptResult(Generic[_R]):
-    """The response or the error that the caller gets if no further attempt of its call succeeds.
-
-    Attributes:
-        value: The response or the error, or None before the first failure and after the call.
-        is_response: Whether the latest failed attempt that was kept has got a response from its
-            instance. With gRPC, an exception carries that response.
-    """
-
-    def __init__(self) -> None:
-        self.value: _R | BaseException | None = None
-        self.is_response = False
-
-    def keep_response(self, response: _R) -> None:
-        """Keep a response with a failing status, such as 503."""
-        self.value = response
-        self.is_response = True
-
-    def keep_failure(
-        self, error: Exception, kind: FailureKind, started: StartedCall, tried: tuple[str, ...]
-    ) -> None:
-        """Keep the error of an attempt, with a note on the instances that the call has tried."""
-        # A 429 with its ``Retry-After`` is more useful than the refused connection of its retry.
-        if self.is_response and kind in UNSENT_KINDS:
-            return
-
-        self.value = error
-        self.is_response = kind == "status"
-        instance = started.instance
-        error.add_note(
-            f"Waypost tried these instances of {started.service.name}: "
-            f"{', '.join(dict.fromkeys(tried))}. This error is from the attempt at "
-            f"{join_host_port(instance.host, instance.port)}."
-        )
-
-
-def note_on_giving_up(
-    step: Return,
-    settings: EffectiveSettings,
-    state: CallState,
-    *,
-    elapsed_s: float,
-    has_had_instance: bool,
-) -> str:
-    """Explain why a call makes no further attempt.
-
-    The note names the settings that have played a part, because the caller's own code does not
-    show them.
-
-    Args:
-        step: The decision to give up.
-        settings: The call's settings.
-        state: The call's failures and waits.
-        elapsed_s: The time since the call began.
-        has_had_instance: Whether the service is known to have had an instance.
-    """
-    applied: list[str] = []
-    if any(failure.kind == "attempt_timeout" for failure in state.failures):
-        applied.append("attempt_timeout")
-    if elapsed_s >= TIMER_ACCURACY * settings.deadline_s:
-        applied.append("deadline")
-    if state.waited_s > 0 or step is EARLIER_WAIT:
-        applied.append("wait")
-
-    sentences = [f"Waypost made no further attempt, because {step.why}."]
-    sentences += [f"The setting {name} is {settings.values[name]:g} s." for name in applied]
-    if not has_had_instance and not state.waited_s:
-        sentences.append("To wait for a service's first instance, set wait in its call settings.")
-    return " ".join(sentences)
 
 
 class BalancedCall(CallAdapter[_R]):
@@ -201,8 +129,10 @@ class BalancedCall(CallAdapter[_R]):
     """The state of the retries, which ``failover`` creates on its first use."""
     _recorder: CallRecorder | None = None
     """The call's report and access log entry, or None if nobody has asked for either."""
-    _kept_result: KeptResult[_R] | None = None
-    """The value of ``kept_result``, which is created on its first use."""
+    kept_result: _R | BaseException | None = None
+    """The response or the error that the caller gets if no further attempt succeeds."""
+    _has_kept_response = False
+    """Whether ``kept_result`` is an instance's response. With gRPC, an exception carries that."""
 
     def __init__(
         self, router: CallRouter, route: Route, method: str, can_resend: bool, timeout_s: float
@@ -258,7 +188,7 @@ class BalancedCall(CallAdapter[_R]):
         try:
             if self.needs_tls:
                 # Avoid the instances without TLS. A key keeps its usual instance if that has TLS.
-                without_tls = self.route.tls_picker.avoided(pool)
+                without_tls = self.route.ids_without_tls()
                 if without_tls:
                     key_has_tls = self.key is not None and pool.pick(self.key).id not in without_tls
                     if not key_has_tls:
@@ -288,7 +218,7 @@ class BalancedCall(CallAdapter[_R]):
         problem = "" if cause is error else f"Cannot resolve {service.name!r}. "
         library_error = self.no_instance(f"{problem}{cause}")
         library_error.__cause__ = cause
-        self.kept_result.value = library_error
+        self.kept_result = library_error
         return self.next_step()
 
     def pick_of(self, version: str) -> TrackedEndpoint | None:
@@ -302,8 +232,7 @@ class BalancedCall(CallAdapter[_R]):
 
     def _without_tls(self) -> frozenset[InstanceId]:
         """Return the instances that the call avoids because it needs TLS and they lack it."""
-        route = self.route
-        return frozenset(route.tls_picker.avoided(route.service.pool) if self.needs_tls else ())
+        return self.route.ids_without_tls() if self.needs_tls else frozenset()
 
     def last_resorts(self) -> frozenset[InstanceId]:
         """Return the instances that a retry uses only if no other is left."""
@@ -319,21 +248,37 @@ class BalancedCall(CallAdapter[_R]):
         return step
 
     def _explain(self, step: Return) -> None:
-        """Record why the call gives up, in its report and in a note on its error."""
+        """Record why the call gives up, in its report and in a note on its error.
+
+        The note names the settings that have played a part, because the caller's own code does not
+        show them.
+        """
         if self._recorder is not None:
             self._recorder.note_gave_up(step.why)
 
-        result = self.kept_result.value
+        error = self.kept_result
         service = self.route.service
-        if isinstance(result, Exception) and service.is_ready:
-            note = note_on_giving_up(
-                step,
-                self.settings,
-                self.failover.state,
-                elapsed_s=monotonic() - self.began_s,
-                has_had_instance=service.pool.has_been_emptied or bool(self.tried),
+        if not (isinstance(error, Exception) and service.is_ready):
+            return
+
+        settings = self.settings
+        state = self.failover.state
+        applied: list[str] = []
+        if any(failure.kind == "attempt_timeout" for failure in state.failures):
+            applied.append("attempt_timeout")
+        if monotonic() - self.began_s >= TIMER_ACCURACY * settings.deadline_s:
+            applied.append("deadline")
+        if state.waited_s > 0 or step is EARLIER_WAIT:
+            applied.append("wait")
+
+        sentences = [f"Waypost made no further attempt, because {step.why}."]
+        sentences += [f"The setting {name} is {settings.values[name]:g} s." for name in applied]
+        has_had_instance = service.pool.has_been_emptied or self.tried
+        if not has_had_instance and not state.waited_s:
+            sentences.append(
+                "To wait for a service's first instance, set wait in its call settings."
             )
-            result.add_note(note)
+        error.add_note(" ".join(sentences))
 
     def limit_to_time_left(self) -> None:
         """Set ``limit_s`` for the next attempt, so that it ends no later than the call."""
@@ -362,32 +307,22 @@ class BalancedCall(CallAdapter[_R]):
             )
         return self._failover
 
-    @property
-    def kept_result(self) -> KeptResult[_R]:
-        """The response or the error that the caller gets if no further attempt succeeds."""
-        if self._kept_result is None:
-            self._kept_result = KeptResult()
-        return self._kept_result
-
     def result(self) -> _R:
         """Return the response or raise the error of a call that has failed."""
-        kept = self.kept_result
-        assert kept.value is not None
-        if isinstance(kept.value, BaseException):
-            raise kept.value
-        return kept.value
+        assert self.kept_result is not None
+        if isinstance(self.kept_result, BaseException):
+            raise self.kept_result
+        return self.kept_result
 
     def finish(self) -> None:
         """Count the call if it has failed, and publish its report if it has one."""
-        kept = self._kept_result
-        if kept is not None:
-            kept.value = None  # Break the cycle from an error's traceback to this call.
+        if self.kept_result is not None:
+            self.kept_result = None  # Break the cycle from an error's traceback to this call.
         if self.counts_as_failed:
             self.route.service.count_failed_call("failed" if self.tried else "no_instance")
 
         if self._recorder is not None:
-            has_response = kept is not None and kept.is_response
-            self._recorder.finish(self.began_s, prefers_response=has_response)
+            self._recorder.finish(self.began_s, prefers_response=self._has_kept_response)
 
     # The attempts
 
@@ -514,7 +449,7 @@ class BalancedCall(CallAdapter[_R]):
         outcome: Outcome = "success"
         if code >= 400:
             outcome = outcome_of_status(code)
-            if code == MISDIRECTED and adapter.is_from_other_service(started.instance, response):
+            if code == MISDIRECTED and _is_from_other_service(started.instance, response):
                 return self._after_misdirected(started, response)
             if outcome not in FINAL_OUTCOMES:
                 return self._after_failure_code(started, response, code, outcome)
@@ -556,7 +491,7 @@ class BalancedCall(CallAdapter[_R]):
             return self._after_failure_code(started, response, MISDIRECTED, "failed_after_sending")
 
         # No application has seen the request, so this is like a failed connection.
-        error = self.no_instance(adapter.why_misdirected(started.instance))
+        error = self.no_instance(_why_misdirected(started.instance))
         return self.after_failure(started, error, "failed_before_sending", "unsent")
 
     def _after_failure_code(
@@ -580,7 +515,8 @@ class BalancedCall(CallAdapter[_R]):
             return None
 
         if not is_open:
-            self.kept_result.keep_response(response)
+            self.kept_result = response
+            self._has_kept_response = True
         return step
 
     def _count_reading_as_in_flight(self, ended: StartedCall, response: _R) -> None:
@@ -598,10 +534,10 @@ class BalancedCall(CallAdapter[_R]):
         """Record the exception that an attempt raised, and return the next step."""
         if not isinstance(error, Exception):  # The caller was canceled or interrupted.
             self.abandon(started)
-            self.kept_result.value = error
+            self.kept_result = error
             return _ENDED_BY_CALLER
 
-        if has_mutual_tls(started.instance) and adapter.is_refused_certificate(error):
+        if has_mutual_tls(started.instance) and is_refused_certificate(error):
             return self._after_refused_certificate(started, error)
 
         outcome = self.classify(error)
@@ -619,7 +555,7 @@ class BalancedCall(CallAdapter[_R]):
             self.release(started, self.name_of(error))
 
         self.counts_as_failed = False
-        self.kept_result.value = error
+        self.kept_result = error
         return _ENDED_BY_CALLER
 
     def _after_refused_certificate(self, started: StartedCall, error: Exception) -> Step:
@@ -661,21 +597,24 @@ class BalancedCall(CallAdapter[_R]):
         if is_reset or could_not_connect:
             started.service.note_failed_connection(endpoint, is_reset=is_reset)
 
-        self.kept_result.keep_failure(error, kind, started, self.tried)
+        self._keep_error(started, error, kind)
         self.failover.add(started, failure)
         return self.next_step()
 
+    def _keep_error(self, started: StartedCall, error: Exception, kind: FailureKind) -> None:
+        """Make an attempt's error the result, with a note on the instances that were tried."""
+        # A 429 with its ``Retry-After`` is more useful than the refused connection of its retry.
+        if self._has_kept_response and kind in UNSENT_KINDS:
+            return
 
-def shorter(timeout_s: float | None, limit_s: float) -> float | None:
-    """Return the smaller of a library timeout and ``limit_s``. None means no timeout."""
-    if timeout_s is None:
-        return limit_s if limit_s < inf else None
-    return min(timeout_s, limit_s)
-
-
-def timeout_of_call(connect_s: float | None, read_s: float | None) -> float:
-    """Return the caller's own timeout, for a library that only has a timeout for each phase."""
-    return inf if read_s is None else max(read_s, connect_s or 0)
+        self.kept_result = error
+        self._has_kept_response = kind == "status"
+        instance = started.instance
+        error.add_note(
+            f"Waypost tried these instances of {started.service.name}: "
+            f"{', '.join(dict.fromkeys(self.tried))}. This error is from the attempt at "
+            f"{join_host_port(instance.host, instance.port)}."
+        )
 
 
 class SyncCall(BalancedCall[_R]):
@@ -760,3 +699,34 @@ class AsyncCall(BalancedCall[_R]):
         finally:
             if self.needs_finish:
                 self.finish()
+
+
+def shorter(timeout_s: float | None, limit_s: float) -> float | None:
+    """Return the smaller of a library timeout and ``limit_s``. None means no timeout."""
+    if timeout_s is None:
+        return limit_s if limit_s < inf else None
+    return min(timeout_s, limit_s)
+
+
+def timeout_of_call(connect_s: float | None, read_s: float | None) -> float:
+    """Return the caller's own timeout, for a library that only has a timeout for each phase."""
+    return inf if read_s is None else max(read_s, connect_s or 0)
+
+
+def _is_from_other_service(instance: Instance, response: Any) -> bool:
+    """Return True if a response with status 421 says that another service has this address.
+
+    Waypost's hook in a server sends that response to a call that is meant for a different service.
+    """
+    target = target_of(instance.service, instance.host, instance.port)
+    return bool(response.headers.get(REJECTED_HEADER) == target)
+
+
+def _why_misdirected(instance: Instance) -> str:
+    """Return the error message for a response that ``_is_from_other_service``."""
+    return (
+        f"The server at {join_host_port(instance.host, instance.port)} is not "
+        f"{instance.service!r}, or its program is down, so it has rejected the call. Check its "
+        f"log. If it is another service, deregister the instance {instance.id}, or add a hook for "
+        "that name to the server."
+    )

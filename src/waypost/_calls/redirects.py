@@ -10,32 +10,7 @@ redirect. ``as_called`` and ``with_scheme`` restore the caller's.
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.pool import ServicePool
-from waypost._protocol.calls.destinations import Destination, offers_tls
-
-
-class TlsPicker:
-    """Steers the calls that require TLS while a service is moving to TLS."""
-
-    def __init__(self) -> None:
-        self._cached: tuple[tuple[TrackedEndpoint, ...], frozenset[str]] = (), frozenset()
-        """The pool's endpoints, and the ids of those that do not declare TLS."""
-
-    def avoided(self, pool: ServicePool) -> frozenset[str]:
-        """Return the ids of the instances that a call should avoid because they declare no TLS.
-
-        Such an instance may still accept TLS, so it remains a last resort. If the whole pool
-        consists of such instances, the result is empty.
-        """
-        endpoints, undeclared = self._cached
-        if endpoints is not pool.endpoints:
-            endpoints = pool.endpoints
-            undeclared = frozenset(
-                endpoint.id for endpoint in endpoints if not offers_tls(endpoint.instance)
-            )
-            self._cached = endpoints, undeclared
-        return undeclared if len(undeclared) < len(endpoints) else frozenset()
+from waypost._protocol.calls.destinations import Destination
 
 
 def as_called(location: str, destination: Destination, called_url: str) -> str:

@@ -40,9 +40,9 @@ def values_in(headers: HeaderItems, name: str) -> list[str]:
     ]
 
 
-def key_in(headers: HeaderItems, source: str) -> str | None:
+def key_in(headers: HeaderItems, setting: str) -> str | None:
     """Return the value of "header:NAME" or "cookie:NAME", or None if the request lacks it."""
-    kind, _, name = source.partition(":")
+    kind, _, name = setting.partition(":")
     if kind == "header":
         values = values_in(headers, name.lower())
         return values[0] if values else None

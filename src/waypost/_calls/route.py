@@ -11,12 +11,13 @@ from time import monotonic
 from typing import Final
 
 from waypost._balance.budget import RetryBudget
+from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.retries import Wait
 from waypost._calls import any_loop
-from waypost._calls.redirects import TlsPicker
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._os.client_thread import client_loop_of
+from waypost._protocol.calls.destinations import offers_tls
 from waypost.errors import WaypostError
 
 LOOKUP_LASTS_S: Final = 5.0
@@ -41,7 +42,8 @@ class Route:
         self.service = service
         self.has_had_instances = False
         """Whether a lookup has ever found instances, which proves that the name is a service."""
-        self.tls_picker = TlsPicker()
+        self._without_tls: tuple[tuple[TrackedEndpoint, ...], frozenset[str]] = (), frozenset()
+        """The pool's endpoints, and the ids of those that do not declare TLS."""
         self.is_in_dns = False
         """Whether the service name also resolves as a host name in DNS.
 
@@ -89,6 +91,22 @@ class Route:
             await self.catch_up(wait.seconds)
         else:
             await any_loop.sleep(wait.seconds)
+
+    def ids_without_tls(self) -> frozenset[str]:
+        """Return the instances that a call which requires TLS avoids, because they declare none.
+
+        Such an instance may still accept TLS, so it remains a last resort. If the whole pool
+        consists of such instances, the result is empty.
+        """
+        pool = self.service.pool
+        endpoints, undeclared = self._without_tls
+        if endpoints is not pool.endpoints:
+            endpoints = pool.endpoints
+            undeclared = frozenset(
+                endpoint.id for endpoint in endpoints if not offers_tls(endpoint.instance)
+            )
+            self._without_tls = endpoints, undeclared
+        return undeclared if len(undeclared) < len(endpoints) else frozenset()
 
     def record_ended(self) -> None:
         """Pass the outcomes in ``ended`` to the pool."""

@@ -112,7 +112,8 @@ def serving(
 ) -> Generator["Proxy"]:
     """Run the proxy with the options of the current command, as the caller ``name``."""
     from waypost._calls import access_log
-    from waypost._calls.balancer import Balancer, close_shared_clients
+    from waypost._calls.balancer import Balancer
+    from waypost._calls.router import close_shared_clients
     from waypost._proxy.server import Proxy
 
     # The proxy's client reads these variables, like that of a Python program.

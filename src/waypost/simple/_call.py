@@ -13,11 +13,11 @@ from waypost._balance.affinity import AffinityKey
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.retries import NO_OTHER_INSTANCE
-from waypost._calls.balancer import CallRouter, shared_route
 from waypost._calls.call import SyncCall, timeout_of_call
 from waypost._calls.failover import Step
 from waypost._calls.mutual_tls import MutualTls, context_for
 from waypost._calls.request import HeaderItems
+from waypost._calls.router import CallRouter, shared_route
 from waypost._client.consumer.service import LiveService
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost.errors import NoInstance

@@ -31,7 +31,7 @@ def waypost_registry(
     Yields:
         The running registry.
     """
-    from waypost._calls.balancer import close_shared_clients
+    from waypost._calls.router import close_shared_clients
     from waypost._client.settings.extras import server_problem
     from waypost.testing import registry
 

@@ -228,9 +228,9 @@ async def test_uwsgi_without_its_own_header_loses_no_post() -> None:
 async def test_script_that_imports_the_application_is_silent() -> None:
     script = """
 import os, time, waypost
-from waypost.integrations._servers import other
+from waypost.integrations._servers import declared
 looks, look = [], other.listeners_of
-other.WARN_S, other.listeners_of = 0, lambda pids: looks.append(None) or look(pids)
+declared.WARN_S, declared.listeners_of = 0, lambda pids: looks.append(None) or look(pids)
 waypost.wsgi.registered(print, "orders")
 while len(looks) < 3:
     time.sleep(0.01)

@@ -109,8 +109,8 @@ def test_hook_on_a_mounted_application_warns() -> None:
     program = """
 import uvicorn, waypost
 from starlette.applications import Starlette
-from waypost.integrations._servers import other
-other.WARN_S = 0.2
+from waypost.integrations._servers import declared
+declared.WARN_S = 0.2
 outer = waypost.asgi.registered(Starlette(), "shop", registry="static:a=127.0.0.1:1")
 outer.mount("/api", waypost.asgi.registered(Starlette(), "orders"))
 uvicorn.run(outer, port=0, log_level="error")

@@ -28,7 +28,7 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import CLOSE_DELAY_S
 from tests.support.waiting import wait_until
-from waypost._calls.balancer import _shared
+from waypost._calls.router import _shared
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest

@@ -21,7 +21,7 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final, Protocol, final
+from typing import Any, Final, final
 
 import ngh2
 from ngh2 import ErrorCode, NGH2Error, Setting
@@ -90,37 +90,13 @@ class HeadTooLargeError(Exception):
     """Headers or trailers exceed the limit that the peer has announced."""
 
 
-class _Connection(Protocol):
-    """The members of ``Http2Connection`` that a stream uses. Its sets of streams are dicts."""
-
-    http2: ngh2.Connection
-    streams: "dict[int, Http2Stream]"
-    changed: "dict[Http2Stream, None]"
-    """The streams on which the connection will call ``deliver``."""
-    full_streams: "dict[Http2Stream, None]"
-    """The streams whose sender waits."""
-    recheck_after_write: "dict[Http2Stream, None]"
-    """The full streams to ``deliver`` after the next write, which may make room for them."""
-    error: StreamError | None
-    will_write: bool
-    charged_bytes: int
-    """The part of the connection's budget for headers that its open streams use."""
-    peer_head_limit: int
-
-    def send_head(self, stream: "Http2Stream", head: Any, ends_message: bool) -> None: ...
-    def send_abort(self, stream: "Http2Stream") -> None: ...
-    def fit_to_peer_limit(self, fields: Sequence[Header]) -> Sequence[Header]: ...
-    def acknowledge(self, stream_id: int, size: int) -> None: ...
-    def write_soon(self) -> None: ...
-
-
 @final
 class Http2Stream:
     """A ``ServerStream`` or a ``ClientStream``. Its connection stores the input until ``deliver``.
 
     The stream ends with ``detach``: when both messages are complete, after an error, or after
-    ``abort``. One class serves both roles, because CPython is faster if an attribute's owner has
-    one type.
+    ``abort``. One class serves both roles, because CPython reads an attribute faster if the
+    object always has the same type.
     """
 
     receiver: Receiver[Any]
@@ -129,7 +105,7 @@ class Http2Stream:
     reset_code = ErrorCode.INTERNAL_ERROR
     """The code with which a server's ``abort`` resets the stream."""
 
-    def __init__(self, connection: _Connection, stream_id: int) -> None:
+    def __init__(self, connection: "Http2Connection", stream_id: int) -> None:
         self._connection = connection
         self.id = stream_id
         """The stream's id, or 0 until a client has sent its head."""

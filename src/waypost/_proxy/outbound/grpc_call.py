@@ -285,7 +285,7 @@ class GrpcCall(HttpCall):
 
     def result(self) -> Attempt:
         """Return the attempt whose response the caller gets, or raise the call's error."""
-        failure = self.kept_result.value  # The response or the error to give up with.
+        failure = self.kept_result
         if isinstance(failure, _StatusError):
             return failure.attempt
         if isinstance(failure, ProxyError) and monotonic() >= self._expires_s:

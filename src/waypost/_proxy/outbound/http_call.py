@@ -49,61 +49,6 @@ from waypost._proxy.outbound.proxy_call import ProxyCall
 from waypost.model import InstanceId
 
 
-class RefusedStreams:
-    """The refusals that one call has received.
-
-    Attributes:
-        caller_may_repeat: Whether the proxy has given up on a request that was too large to keep,
-            and that no instance has acted on. The caller can safely send such a request again.
-    """
-
-    def __init__(self, forwarder: Forwarder) -> None:
-        self._forwarder = forwarder
-        self._was_refused = False
-        self.caller_may_repeat = False
-
-    def next_step(
-        self,
-        call: ProxyCall[Attempt],
-        started: StartedCall,
-        error: ProxyError,
-        connection: ClientConnection,
-    ) -> Step:
-        """End the attempt ``started``, which was refused on ``connection``, and return a step."""
-        error.outcome = "failed_before_sending"
-        if not self._forwarder.is_replayable:
-            return self._give_up(call, started, error, connection)
-        if self._was_refused:
-            return call.after_error(started, error)
-
-        # The first refusal is not counted, and the call tries the same instance again.
-        self._was_refused = True
-        call.forget(started)
-        call.limit_to_time_left()
-        return started.endpoint
-
-    def _give_up(
-        self,
-        call: ProxyCall[Attempt],
-        started: StartedCall,
-        error: ProxyError,
-        connection: ClientConnection,
-    ) -> Return:
-        """End a refused call whose body was too large to keep. Only the caller can repeat it."""
-        failures = call.failover.state.failures
-        self.caller_may_repeat = all(failure.kind in UNSENT_KINDS for failure in failures)
-        if connection.is_usable:  # The refusal counts as a failure to connect.
-            call.end(started, error.outcome, CONNECT, call.name_of(error))
-        else:  # The instance has only retired the connection, and the caller will try again.
-            call.forget(started)
-            call.counts_as_failed = False
-
-        why = f"the request exceeds {self._forwarder.kept_bytes_max // 1024} KiB"
-        error.add_note(f"Waypost made no further attempt, because {why}.")
-        call.set_error(error)
-        return Return(why)
-
-
 class HttpCall(ProxyCall[Attempt]):
     """The attempts of one request, until the head of a response has arrived.
 
@@ -134,10 +79,13 @@ class HttpCall(ProxyCall[Attempt]):
     _connection: ClientConnection
     """The connection of the latest attempt that was sent."""
 
-    # Each of these stays None unless the call meets that special case.
+    # Each of these keeps its default unless the call meets that special case.
     _page: PageRequest | None = None
     _host_rewriter: HostRewriter | None = None
-    _refusals: RefusedStreams | None = None
+    _was_refused = False
+    """Whether an instance has refused an HTTP/2 stream of this call, which was then not counted."""
+    _caller_may_repeat = False
+    """Whether the call gave up on a request that was too large to keep, and that none acted on."""
 
     def __init__(
         self,
@@ -262,7 +210,7 @@ class HttpCall(ProxyCall[Attempt]):
         pool = self.pool
         self._connection = connection
         if connection.label is None and self.started is not None:
-            # The module ``resetter`` looks up this instance if the connection seems to be dead.
+            # The ``Resetter`` looks up this instance if the connection seems to be dead.
             connection.label = self.route.service, self.started.instance
 
         expects_own_name = pool.needs_name or self.settings.server_name
@@ -335,13 +283,45 @@ class HttpCall(ProxyCall[Attempt]):
     def _after_no_response(self, started: StartedCall, attempt: Attempt) -> Step:
         error = self.error_of(attempt)
         if attempt.error == REFUSED:
-            self._refusals = self._refusals or RefusedStreams(self.forwarder)
-            return self._refusals.next_step(self, started, error, self._connection)
+            return self._after_refused_stream(started, error)
 
         to_blame = cause_of(attempt.describe_ending(by="instance"), self.limit_s)
         if to_blame == "caller":  # For example, the instance has given up on a stalled upload.
             error.outcome = "client_error"
         return self.after_error(started, error)
+
+    def _after_refused_stream(self, started: StartedCall, error: ProxyError) -> Step:
+        """End an attempt whose HTTP/2 stream was refused, and return the next step.
+
+        A refusal guarantees that the instance has not acted on the request, so any request may be
+        sent again. A healthy server refuses streams too, as when it retires an old connection.
+        """
+        error.outcome = "failed_before_sending"
+        if not self.forwarder.is_replayable:
+            return self._give_up_refused(started, error)
+        if self._was_refused:
+            return self.after_error(started, error)
+
+        # The first refusal is not counted, and the call tries the same instance again.
+        self._was_refused = True
+        self.forget(started)
+        self.limit_to_time_left()
+        return started.endpoint
+
+    def _give_up_refused(self, started: StartedCall, error: ProxyError) -> Return:
+        """End a refused call whose body was too large to keep. Only the caller can repeat it."""
+        failures = self.failover.state.failures
+        self._caller_may_repeat = all(failure.kind in UNSENT_KINDS for failure in failures)
+        if self._connection.is_usable:  # The refusal counts as a failure to connect.
+            self.end(started, error.outcome, CONNECT, self.name_of(error))
+        else:  # The instance has only retired the connection, and the caller will try again.
+            self.forget(started)
+            self.counts_as_failed = False
+
+        why = f"the request exceeds {self.forwarder.kept_bytes_max // 1024} KiB"
+        error.add_note(f"Waypost made no further attempt, because {why}.")
+        self.kept_result = error
+        return Return(why)
 
     def error_of(self, attempt: Attempt) -> ProxyError:
         """Describe an attempt that has ended without a response."""
@@ -404,8 +384,7 @@ class HttpCall(ProxyCall[Attempt]):
 
     def _fail(self, error: ProxyError) -> None:
         """Send an error to the caller, or let the caller repeat a request that was refused."""
-        may_repeat = self._refusals is not None and self._refusals.caller_may_repeat
-        if may_repeat and self.forwarder.let_caller_repeat():
+        if self._caller_may_repeat and self.forwarder.let_caller_repeat():
             self.finish()
             self.port.warn(error)
             return

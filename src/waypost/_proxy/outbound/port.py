@@ -13,9 +13,9 @@ from time import monotonic
 from typing import Final
 from weakref import WeakSet
 
-from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.route import Route
+from waypost._calls.router import CallRouter
 from waypost._client.consumer.service import LiveService
 from waypost._net.connection import Connection, Connections
 from waypost._net.keepalive import SILENCE_S

@@ -42,10 +42,6 @@ class ProxyCall(BalancedCall[_Response]):
         except OSError as error:
             raise connect_error(error, to) from error
 
-    def set_error(self, error: ProxyError) -> None:
-        """Make ``result`` raise this error, whatever the earlier attempts have produced."""
-        self.kept_result.value = error
-
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if isinstance(error, ProxyError):
             # Break a reference cycle: the traceback refers to the future that holds the error.

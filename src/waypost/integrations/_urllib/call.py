@@ -16,13 +16,13 @@ from urllib.parse import urlsplit
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
-from waypost._calls.balancer import CallRouter
 from waypost._calls.call import SyncCall, shorter
 from waypost._calls.mutual_tls import secured
 from waypost._calls.open_body import OpenBody
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
+from waypost._calls.router import CallRouter
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._protocol.calls.destinations import Destination, destination_of
 from waypost.integrations._urllib.responses import ReportingResponse, begin_response

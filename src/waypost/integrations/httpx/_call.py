@@ -15,13 +15,13 @@ import msgspec
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
-from waypost._calls.balancer import CallRouter
 from waypost._calls.call import AsyncCall, BalancedCall, SyncCall, shorter, timeout_of_call
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.open_body import OpenBody, OpenWebSocket, is_websocket
 from waypost._calls.redirects import as_called
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
+from waypost._calls.router import CallRouter
 from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.calls.http_methods import SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES

@@ -10,10 +10,10 @@ from requests.adapters import HTTPAdapter
 from urllib3 import exceptions
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.route import Route
+from waypost._calls.router import CallRouter
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
 from waypost.integrations.urllib3._connections import InstanceManager

@@ -31,11 +31,11 @@ from urllib3.util.request import set_file_position
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
-from waypost._calls.balancer import CallRouter
 from waypost._calls.call import SyncCall, shorter, timeout_of_call
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
+from waypost._calls.router import CallRouter
 from waypost._protocol.calls.call_target import target_of
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)

@@ -8,11 +8,10 @@ import urllib3
 from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry
 
 from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls.balancer import CallRouter
 from waypost._calls.instance_pools import InstancePools
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.route import Route
-from waypost._calls.router import host_header
+from waypost._calls.router import CallRouter, host_header
 from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
 
 _NO_RETRY: Final = Retry(False)

@@ -287,7 +287,7 @@ async def test_transport_accepts_the_dns_names(cluster: Cluster, name: str) -> N
 async def test_host_may_name_the_only_site(
     tmp_path: Path, site: str, domain: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in "route", "service_names":
+    for module in "route", "router":
         monkeypatch.setattr(f"waypost._calls.{module}.resolves_in_dns", lambda _: False)
     async with (
         running_server(datacenter=site) as node,
