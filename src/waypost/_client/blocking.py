@@ -74,8 +74,8 @@ class _Recreated(Generic[_Wrapped]):
     def _wrapped(self) -> _Wrapped:
         """Return the object of the current process, creating it first after a fork."""
         registry = self._registry()
-        owner, wrapped = self._live
-        if owner is not registry:  # The process has forked.
+        opened_by, wrapped = self._live
+        if opened_by is not registry:  # The process has forked.
             wrapped = self._open(core_of(registry))
             self._live = registry, wrapped
         return wrapped
@@ -180,12 +180,12 @@ class BlockingService(_Recreated[LiveService]):
     @property
     def as_of(self) -> float:
         """The Unix time at which the data was last known to be current, in seconds."""
-        return self._wrapped().live_view.age.oldest_record_at_s
+        return self._wrapped().live_view.as_of_s
 
     @property
     def age(self) -> float:
         """The time since the data was last known to be current, in seconds."""
-        return self._wrapped().live_view.age.seconds
+        return self._wrapped().live_view.age_s
 
     def _ready(self) -> LiveService:
         return self._wrapped().ready_blocking()
@@ -279,7 +279,7 @@ class BlockingWatch(_Recreated[ChangeQueue]):
     @property
     def age(self) -> float:
         """The time since the data was last known to be current, in seconds."""
-        return self._wrapped().live_view.age.seconds
+        return self._wrapped().live_view.age_s
 
     def close(self) -> None:
         """Stop watching, and end the iteration even if another thread is blocked in it.

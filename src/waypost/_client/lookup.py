@@ -254,7 +254,7 @@ class Lookup:
             view = live_view.view
             source: Source = "disk" if view.source == "disk" else "cache"
             records = select(view.records.values(), query, live_view.rule)
-            return ResolveResult(tuple(records), view.revision, live_view.age.seconds, source)
+            return ResolveResult(tuple(records), view.revision, live_view.age_s, source)
 
         recalled = self._core.cache.recall(service)
         if recalled is None:

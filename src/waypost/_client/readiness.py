@@ -2,23 +2,24 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
+from itertools import count
 from typing import Final
 
 from waypost._client.core import ClientCore
 from waypost._client.rollouts import POLL_S
+from waypost._net.backoff import Backoff
 from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyStatus
 from waypost.errors import WaypostError
 
-_FIRST_POLL_S: Final = 0.05
-"""The first interval, which then doubles. It is short because a first check often passes soon."""
+_POLL: Final = Backoff(base_ms=50, cap_ms=round(POLL_S * 1000))
+"""The first interval is short, because a first check often passes soon."""
 
 
 async def follow_readiness(
     core: ClientCore, request: ReadyRequest
 ) -> AsyncGenerator[tuple[ReadyStatus, WaypostError | None], None]:
     """Yield each response until "ready". A failure yields "unreachable" and its error."""
-    delay_s = _FIRST_POLL_S
-    while True:
+    for polls in count(1):
         try:
             status = await core.readiness(request)
         except WaypostError as error:
@@ -27,5 +28,4 @@ async def follow_readiness(
             yield status, None
             if status.state == "ready":
                 return
-        await asyncio.sleep(delay_s)
-        delay_s = min(2 * delay_s, POLL_S)
+        await asyncio.sleep(_POLL.wait_ms(polls, jitter=1) / 1000)

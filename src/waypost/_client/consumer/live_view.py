@@ -45,7 +45,7 @@ from waypost._balance.explanation import Choice
 from waypost._client.consumer.cached_service import CachedService, as_of_ms_of, outranks_backup
 from waypost._client.consumer.subscribers import RefreshScheduler, ViewSubscribers
 from waypost._client.consumer.suspects import Suspects
-from waypost._client.consumer.view import FROM_WATCH, View
+from waypost._client.consumer.view import FROM_WATCH, HOLD_S, View
 from waypost._client.consumer.view_context import ViewContext
 from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
@@ -60,134 +60,6 @@ RESAVE_S: Final = 60.0
 
 Rewriting updates the entry's timestamp, so that current data does not appear stale.
 """
-
-HOLD_S: Final = 5.0
-"""How long a view retains its instances after the registry has lost its data.
-
-The period is longer than the maximum reconnection backoff, so providers have time to register their
-instances again.
-"""
-
-
-class ViewAge:
-    """The age of one view's data.
-
-    While a watch delivers the data, the view is as current as the latest contact with the node.
-    Otherwise, it was last current at ``checkpoint_ms``.
-    """
-
-    def __init__(self, view: View, context: ViewContext) -> None:
-        self._view = view
-        self._context = context
-        self.checkpoint_ms = 0
-        """The Unix time at which the view was last current, as of the latest connect, disconnect
-        or load from the cache.
-        """
-
-    def checkpoint(self) -> None:
-        """Record when the view was last current, because the connection is about to change."""
-        self.checkpoint_ms = self.view_current_at_ms()
-
-    def view_current_at_ms(self) -> int:
-        """Return the Unix time at which the view last matched the registry, in milliseconds."""
-        last_contact_at_ms = self._context.last_contact_at_ms()
-        is_connected = last_contact_at_ms != 0
-        if not (self._view.source == FROM_WATCH and is_connected):
-            return self.checkpoint_ms
-
-        node = self._context.node
-        if node is not None and node.is_stale:
-            # For a node without a quorum, ``last_contact_at_ms`` is the time at which the node was
-            # last current. The view may have been current later than that, through another node.
-            return max(self.checkpoint_ms, last_contact_at_ms)
-        return last_contact_at_ms
-
-    @property
-    def oldest_record_at_s(self) -> float:
-        """The most recent Unix time at which all records were known to be up to date.
-
-        This can be earlier than the view's own time, because the registry's copy of a remote site
-        may itself be out of date.
-        """
-        records = list(self._view.records.values())
-        at_ms = self.view_current_at_ms()
-        return min((as_of_ms_of(record, at_ms) for record in records), default=at_ms) / 1000
-
-    @property
-    def seconds(self) -> float:
-        """The time since all records were last known to be up to date."""
-        return max(0.0, time.time() - self.oldest_record_at_s)
-
-
-class ViewSaver:
-    """Saves one view to the cache. The owner sets ``has_unsaved_changes`` after each change."""
-
-    def __init__(
-        self, view: View, context: ViewContext, build_entry: Callable[[], CachedService]
-    ) -> None:
-        self._view = view
-        self._context = context
-        self._build_entry = build_entry
-        self.has_unsaved_changes = True
-        self._saved_at = 0.0
-        """The event loop time of the last save."""
-
-    def save_if_due(self, service: ServiceName, now: float) -> None:
-        """Schedule a write to disk if the view has changed, or if ``RESAVE_S`` has passed."""
-        if not self._is_cacheable(service):
-            return
-        if self.has_unsaved_changes or now - self._saved_at > RESAVE_S:
-            self.has_unsaved_changes = False
-            self._saved_at = now
-            self._context.cache.write_later(service, self._build_entry)
-
-    def save_before_removal(self, service: ServiceName) -> None:
-        """Cache the instances of a view that is being removed, for use during a later outage."""
-        cache = self._context.cache
-        # Don't let the names of services that are gone push useful entries out of the cache.
-        is_useful = self._view.records or cache.remembers(service)
-        if is_useful and self._is_cacheable(service):
-            cache.remember(self._build_entry())
-
-    def _is_cacheable(self, service: ServiceName) -> bool:
-        """Return True if a watch delivers the view, and the view is that of a single service."""
-        # After a restore from a backup, the view holds on to its earlier instances until their
-        # providers reconnect. Other processes need those instances too, so the old entry must stay.
-        is_holding = bool(self._view.held) and self._view.awaits_providers
-        return bool(service) and self._view.source == FROM_WATCH and not is_holding
-
-
-class HoldTimer:
-    """Calls ``on_expired`` when a view has held its instances for long enough.
-
-    That is normally after ``HOLD_S``. While a restored registry still waits for providers to
-    reconnect, the hold is extended in steps of ``HOLD_S``, up to ``HOLD_MAX_S``.
-    """
-
-    def __init__(self, view: View, on_expired: Callable[[], None]) -> None:
-        self._view = view
-        self._on_expired = on_expired
-        self._timer: asyncio.TimerHandle | None = None
-
-    def start_if_holding(self) -> None:
-        """Start the timer if the view holds instances, unless the timer is already running."""
-        if self._view.held and self._timer is None:
-            self._extend(held_s=0.0)
-
-    def cancel(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
-    def _extend(self, held_s: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(HOLD_S, self._check, held_s + HOLD_S)
-
-    def _check(self, held_s: float) -> None:
-        if self._view.held and held_s < HOLD_MAX_S and self._view.awaits_providers:
-            self._extend(held_s)
-        else:
-            self._timer = None
-            self._on_expired()
 
 
 class StagedRouting:
@@ -248,6 +120,10 @@ class LiveView:
         """Whether the instances come from the client's configuration, and so need no watch."""
         self.cached_revision: Revision = 0
         """The revision of the cache entry that the view was loaded from, or 0 after a snapshot."""
+        self.checkpoint_ms = 0
+        """When the view was last current, as of the latest connect, disconnect or load."""
+        self._has_unsaved_changes = True
+        self._saved_at = 0.0
 
         # The components
         self.subscribers = ViewSubscribers(
@@ -257,9 +133,7 @@ class LiveView:
         )
         self.scheduler = RefreshScheduler(self._refresh, self._after_refresh)
         self.suspects = Suspects(self.view, self._suspects_changed)
-        self._hold_timer = HoldTimer(self.view, self._end_hold)
-        self.age = ViewAge(self.view, context)
-        self.saver = ViewSaver(self.view, context, self._cache_entry)
+        self._hold_timer: asyncio.TimerHandle | None = None
         self.is_stopped = False
 
         # The state of the watch, which ``ViewWatch`` maintains
@@ -336,6 +210,41 @@ class LiveView:
         """Return True if the view may be out of date because the registry is down."""
         return self.is_loaded and not (self._is_current or self.is_static or self._is_rejected)
 
+    # The age of the data
+
+    def checkpoint(self) -> None:
+        """Note when the view was last current, because the connection is about to change."""
+        self.checkpoint_ms = self._current_at_ms()
+
+    def _current_at_ms(self) -> int:
+        """Return the Unix time at which the view last matched the registry."""
+        last_contact_at_ms = self._context.last_contact_at_ms()
+        is_connected = last_contact_at_ms != 0
+        if not (self.is_live and is_connected):
+            return self.checkpoint_ms
+
+        node = self._context.node
+        if node is not None and node.is_stale:
+            # For a node without a quorum, ``last_contact_at_ms`` is the time at which the node was
+            # last current. The view may have been current later than that, through another node.
+            return max(self.checkpoint_ms, last_contact_at_ms)
+        return last_contact_at_ms
+
+    @property
+    def as_of_s(self) -> float:
+        """The most recent Unix time at which all records were known to be up to date.
+
+        This can be earlier than the view's own time, because the registry's copy of a remote site
+        may itself be out of date.
+        """
+        records = list(self.view.records.values())
+        at_ms = self._current_at_ms()
+        return min((as_of_ms_of(record, at_ms) for record in records), default=at_ms) / 1000
+
+    @property
+    def age_s(self) -> float:
+        return max(0.0, time.time() - self.as_of_s)
+
     # Loading
 
     async def ready(self, timeout_s: float) -> None:
@@ -410,7 +319,7 @@ class LiveView:
             if not records:
                 return
 
-        self.age.checkpoint_ms = entry.as_of_ms
+        self.checkpoint_ms = entry.as_of_ms
         self.cached_revision = entry.revision
         self.rule, self.calls = cache.routing_of(entry)
         self._notify(self.view.load(entry.cluster, records, source))
@@ -486,7 +395,9 @@ class LiveView:
         self.view.mark_disconnected()
         self.note_whether_current()
         self.subscribers.weigh_pools({})
-        self._hold_timer.cancel()
+        if self._hold_timer is not None:
+            self._hold_timer.cancel()
+            self._hold_timer = None
 
     def note_whether_current(self) -> None:
         """Tell ``suspects`` whether the view is current now."""
@@ -500,35 +411,47 @@ class LiveView:
         if is_rerouted:
             self.rule = routing.rule
             self.calls = routing.calls
-            self.saver.has_unsaved_changes = True
+            self._has_unsaved_changes = True
 
         # The event shows that the watch works.
         self.error = None
         self.missing_sites = None
         self.note_whether_current()
-        self._hold_timer.start_if_holding()
+        if self.view.held and self._hold_timer is None:
+            self._extend_hold(held_s=0.0)
 
         if may_postpone and not is_rerouted and self._try_to_postpone(changes):
             return
         self._notify(changes, routing.apply_rule_changes(self._rules))
 
-    def _end_hold(self) -> None:
+    # Holding instances after a loss of the registry's data
+
+    def _extend_hold(self, held_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        self._hold_timer = loop.call_later(HOLD_S, self._end_hold_if_due, held_s + HOLD_S)
+
+    def _end_hold_if_due(self, held_s: float) -> None:
         """Remove the instances that nobody has registered again since the registry lost its data.
 
-        They may still be running, so the pools keep calling them as suspects.
+        They may still be running, so the pools keep calling them as suspects. While a restored
+        registry still waits for providers, the hold is extended instead, up to ``HOLD_MAX_S``.
         """
+        if self.view.held and held_s < HOLD_MAX_S and self.view.awaits_providers:
+            self._extend_hold(held_s)
+            return
+
+        self._hold_timer = None
         changes = self.view.end_hold()
         self._notify(changes)
-
         removed = [change.record for change in changes if change.kind == "down"]
-        self.suspects.lost.add(removed, heard_ms=self.age.checkpoint_ms)
+        self.suspects.lost.add(removed, heard_ms=self.checkpoint_ms)
 
     # Informing the subscribers
 
     def _notify(self, changes: list[Change], rerouted: Iterable[ServiceName] = ()) -> None:
         """Schedule an urgent refresh of the pools, and pass the changes to the queues."""
         if changes:
-            self.saver.has_unsaved_changes = True
+            self._has_unsaved_changes = True
             self.suspects.lost.forget_registered(changes)
 
         # Schedule the refresh before waking the readers of the queues, so that application code
@@ -552,13 +475,13 @@ class LiveView:
             return False
 
         self.scheduler.schedule_postponed()
-        self.saver.has_unsaved_changes = True
+        self._has_unsaved_changes = True
         self.subscribers.deliver(changes)  # There are no queues, so this only wakes waiting tasks.
         return True
 
     def _suspects_changed(self) -> None:
         if not self.is_stopped:
-            self.saver.has_unsaved_changes = True
+            self._has_unsaved_changes = True
             self._notify([])
             self.scheduler.flush()
 
@@ -567,7 +490,7 @@ class LiveView:
         self.test_suspects()
 
     def _after_refresh(self, now: float) -> None:
-        self.saver.save_if_due(self.service, now)
+        self._save_if_due(now)
         self.on_refreshed()
 
     def refresh_rollout(self) -> None:
@@ -595,12 +518,33 @@ class LiveView:
         """Wait until a view that has just been loaded and refreshed is in the disk cache."""
         await self._context.cache.flush_once(self.service)
 
+    def _save_if_due(self, now: float) -> None:
+        is_due = self._has_unsaved_changes or now - self._saved_at > RESAVE_S
+        if is_due and self._is_cacheable():
+            self._has_unsaved_changes = False
+            self._saved_at = now
+            self._context.cache.write_later(self.service, self._cache_entry)
+
+    def save_before_removal(self) -> None:
+        """Cache the instances of a view that is being removed, for use during a later outage."""
+        cache = self._context.cache
+        # Don't let the names of services that are gone push useful entries out of the cache.
+        is_useful = self.view.records or cache.remembers(self.service)
+        if is_useful and self._is_cacheable():
+            cache.remember(self._cache_entry())
+
+    def _is_cacheable(self) -> bool:
+        # After a restore from a backup, the view holds on to its earlier instances until their
+        # providers reconnect. Other processes need those instances too, so the old entry must stay.
+        is_holding = bool(self.view.held) and self.view.awaits_providers
+        return bool(self.service) and self.is_live and not is_holding
+
     def _cache_entry(self) -> CachedService:
         """Build a cache entry from the current state of the view."""
         records = list(self.view.records.values())
         revision = self.view.revision or self.cached_revision
         entry = self._context.cache.new_entry(
-            self.service, self.view.cluster, self.age.view_current_at_ms(), records, revision
+            self.service, self.view.cluster, self._current_at_ms(), records, revision
         )
         dropped = list(self.suspects.dropped.items())
         return replace(entry, rule=self.rule, calls=self.calls, is_rule_known=True, dropped=dropped)

@@ -240,7 +240,7 @@ class LiveViews:
     def _checkpoint_ages(self) -> None:
         """Let each view record when it was last current, while the old connection still tells."""
         for live_view in self._views():
-            live_view.age.checkpoint()
+            live_view.checkpoint()
 
     def _begin_all(self) -> None:
         """Start the watches that can start, after a connection or a status response of the node."""

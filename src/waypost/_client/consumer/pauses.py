@@ -91,78 +91,6 @@ loop is blocked, for example by a log handler whose lock the caller holds.
 """
 
 
-class RoundTrips:
-    """Runs one round trip at a time, on a new connection if the old one is dead."""
-
-    def __init__(self, channel: Channel, views: LiveViews, timeout_s: float) -> None:
-        """Create the object on the client loop. A round trip is abandoned after ``timeout_s``."""
-        self._channel = channel
-        self._views = views
-        self._timeout_s = timeout_s
-        self._loop = asyncio.get_running_loop()
-
-        self.latest: asyncio.Task[None] | None = None
-        """The latest round trip, which may have ended."""
-        self.began_at = -inf
-        """The loop time at which the latest round trip began."""
-        self._has_latest_succeeded = True
-        self.registry_seems_down = False
-        """Whether the round trip before the latest one did not reach the registry."""
-
-    @property
-    def is_running(self) -> bool:
-        return self.latest is not None and not self.latest.done()
-
-    def start(self, paused_s: float) -> None:
-        """Start a round trip, which replaces a running one."""
-        self.registry_seems_down = not self._has_latest_succeeded
-        self._has_latest_succeeded = False
-        self.began_at = self._loop.time()
-
-        self.cancel()
-        self.latest = start_task("refresh", partial(self._run, paused_s))
-
-    def cancel(self) -> None:
-        if self.latest is not None:
-            self.latest.cancel()
-
-    async def _run(self, paused_s: float) -> None:
-        """Make the round trip after a pause of ``paused_s``, which is 0 if none was detected.
-
-        If the pause was longer than the node's deadline, an old connection that stays silent is
-        aborted. See ``DEAD_AFTER_S``.
-        """
-        old = self._channel.connection
-        contact_at = None if old is None else old.last_contact_at
-
-        def abort_if_silent() -> None:
-            if old is None or old.last_contact_at != contact_at:
-                return
-            if paused_s * 1000 > old.welcome.deadline_ms:
-                old.abort(f"no response after this process was paused for {paused_s:.0f} s")
-
-        timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)
-        try:
-            with suppress(TimeoutError):  # The old views stay in use.
-                async with asyncio.timeout(self._timeout_s):
-                    self._has_latest_succeeded = await self._receive_all_changes()
-        finally:
-            timer.cancel()
-
-    async def _receive_all_changes(self) -> bool:
-        """Wait until the node has sent all changes. Return False if the registry is unreachable."""
-        # Try twice, because a connection or an attempt from before the pause may fail although the
-        # registry is up.
-        for _ in range(2):
-            with suppress(WaypostError):
-                connection = await self._channel.reconnect_after_pause(DEAD_AFTER_S)
-                await connection.fence()  # The node responds after all earlier changes.
-                # The response to the fence can arrive between the parts of a snapshot.
-                await self._views.loaded()
-                return True
-        return False
-
-
 class PauseDetector:
     """Detects the pauses of the process, and brings the views of one client up to date afterwards.
 
@@ -196,13 +124,20 @@ class PauseDetector:
         self._timer = self._loop.call_later(WAKEUP_INTERVAL_S, self._wake)
         self._calls_wait_until = -inf
         """The loop time until which all calls wait for the round trip after the latest pause."""
-        self._round_trips = RoundTrips(channel, views, timeout_s)
+
+        self._trip: asyncio.Task[None] | None = None
+        """The latest round trip, which may have ended."""
+        self._trip_began_at = -inf
+        self._has_trip_succeeded = True
+        self._registry_seems_down = False
+        """Whether the round trip before the latest one did not reach the registry."""
 
     def close(self) -> None:
         """Stop detecting pauses."""
         self._is_closed = True
         self._timer.cancel()
-        self._round_trips.cancel()
+        if self._trip is not None:
+            self._trip.cancel()
 
     # Detecting pauses
 
@@ -219,13 +154,60 @@ class PauseDetector:
 
         if elapsed_s > PAUSE_S and self._views.is_watching:
             self.on_pause()
-            self._round_trips.start(paused_s=elapsed_s)
-            wait_s = OUTAGE_WAIT_S if self._round_trips.registry_seems_down else REGISTRY_WAIT_S
+            self._start_trip(paused_s=elapsed_s)
+            wait_s = OUTAGE_WAIT_S if self._registry_seems_down else REGISTRY_WAIT_S
             self._calls_wait_until = self._loop.time() + wait_s
 
     def _wake(self) -> None:
         self._timer = self._loop.call_later(WAKEUP_INTERVAL_S, self._wake)
         self.note_running()
+
+    # Round trips
+
+    def _start_trip(self, paused_s: float) -> None:
+        """Start a round trip, which replaces a running one."""
+        self._registry_seems_down = not self._has_trip_succeeded
+        self._has_trip_succeeded = False
+        self._trip_began_at = self._loop.time()
+        if self._trip is not None:
+            self._trip.cancel()
+        self._trip = start_task("refresh", partial(self._make_trip, paused_s))
+
+    async def _make_trip(self, paused_s: float) -> None:
+        """Make the round trip after a pause of ``paused_s``, which is 0 if none was detected.
+
+        If the pause was longer than the node's deadline, an old connection that stays silent is
+        aborted. See ``DEAD_AFTER_S``.
+        """
+        old = self._channel.connection
+        contact_at = None if old is None else old.last_contact_at
+
+        def abort_if_silent() -> None:
+            if old is None or old.last_contact_at != contact_at:
+                return
+            if paused_s * 1000 > old.welcome.deadline_ms:
+                old.abort(f"no response after this process was paused for {paused_s:.0f} s")
+
+        timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)
+        try:
+            with suppress(TimeoutError):  # The old views stay in use.
+                async with asyncio.timeout(self._timeout_s):
+                    self._has_trip_succeeded = await self._receive_all_changes()
+        finally:
+            timer.cancel()
+
+    async def _receive_all_changes(self) -> bool:
+        """Wait until the node has sent all changes. Return False if the registry is unreachable."""
+        # Try twice, because a connection or an attempt from before the pause may fail although the
+        # registry is up.
+        for _ in range(2):
+            with suppress(WaypostError):
+                connection = await self._channel.reconnect_after_pause(DEAD_AFTER_S)
+                await connection.fence()  # The node responds after all earlier changes.
+                # The response to the fence can arrive between the parts of a snapshot.
+                await self._views.loaded()
+                return True
+        return False
 
     # Waiting
 
@@ -251,7 +233,7 @@ class PauseDetector:
 
         # A pause that was too short to be detected can lose packets too, so make a round trip.
         if self._is_round_trip_useful(began_at):
-            self._round_trips.start(paused_s=0)
+            self._start_trip(paused_s=0)
         if self._channel.is_starting:  # So far, the views can only come from the cache.
             await self._wait_for_first_connection(time_left_s)
 
@@ -265,13 +247,14 @@ class PauseDetector:
     def _is_round_trip_useful(self, now: float) -> bool:
         connection = self._channel.connection
         is_responsive = connection is not None and not connection.is_silent
-        has_recent_trip = now <= self._round_trips.began_at + QUIET_S
-        return is_responsive and not has_recent_trip and not self._round_trips.is_running
+        has_recent_trip = now <= self._trip_began_at + QUIET_S
+        is_running = self._trip is not None and not self._trip.done()
+        return is_responsive and not has_recent_trip and not is_running
 
     def _failing_call_deadline(self, began_at: float, time_left_s: float) -> float:
         """Return the loop time until which a failing call waits for the round trip."""
         # If the registry seems to be down, a long wait would probably be in vain.
-        limit_s = REGISTRY_WAIT_S if self._round_trips.registry_seems_down else self._timeout_s
+        limit_s = REGISTRY_WAIT_S if self._registry_seems_down else self._timeout_s
         own_deadline = began_at + min(time_left_s, limit_s)
         return max(own_deadline, self._calls_wait_until)  # Wait no less than an ordinary call.
 
@@ -286,12 +269,11 @@ class PauseDetector:
 
         If the process is paused again meanwhile, a new round trip starts, and the deadline moves.
         """
-        trips = self._round_trips
-        while trips.latest is not None and trips.is_running:
+        while self._trip is not None and not self._trip.done():
             left_s = deadline() - self._loop.time()
             if left_s <= 0:
                 return
-            await asyncio.wait([trips.latest], timeout=left_s)
+            await asyncio.wait([self._trip], timeout=left_s)
             self.note_running()
 
     def _refresh_pools_if_quiet(self) -> None:

@@ -109,12 +109,12 @@ class Service:
     @property
     def as_of(self) -> float:
         """The Unix time at which the data was last known to be current, in seconds."""
-        return self._live.live_view.age.oldest_record_at_s
+        return self._live.live_view.as_of_s
 
     @property
     def age(self) -> float:
         """The time since the data was last known to be current, in seconds."""
-        return self._live.live_view.age.seconds
+        return self._live.live_view.age_s
 
 
 class ServiceCall:

@@ -10,10 +10,10 @@ dead, or only cut off from the registry, so the consumer judges it by its own ex
   address, so it gets no calls even if it is the last instance. It is used again once the registry
   hears from its provider.
 
-``FailedConnections`` decides which failures are recent enough to drop a suspect.
+``_FailedConnections`` decides which failures are recent enough to drop a suspect.
 
 An instance also counts as a suspect if it is *lost*: the registry has lost its data, and the
-provider has not registered the instance again (see ``LostInstances``).
+provider has not registered the instance again (see ``_LostInstances``).
 
 Remembers failed connections to instances, and decides which of them show that one is gone.
 
@@ -122,7 +122,7 @@ def was_heard_after(record: Record, time_ms: int) -> bool:
     return last_heard_ms(record) > time_ms and not is_unconfirmed(record)
 
 
-class FailedConnections:
+class _FailedConnections:
     """The latest failed connection to each instance of one view."""
 
     def __init__(self, on_deferral_ended: Callable[[], None]) -> None:
@@ -194,7 +194,7 @@ class FailedConnections:
         self._on_deferral_ended()
 
 
-class LostInstances:
+class _LostInstances:
     """The instances of one view that the registry has lost, and that are still in use."""
 
     def __init__(self) -> None:
@@ -245,58 +245,6 @@ class LostInstances:
         return True
 
 
-class SuspectProbes:
-    """Runs up to ``PROBED_MAX`` probes at a time, on randomly chosen suspects.
-
-    A probe is a task that tests one connection, and then sleeps for ``PROBE_S``.
-    """
-
-    def __init__(self, on_failure: Callable[[Record], None], on_tick: Callable[[], None]) -> None:
-        """Create the probes without any suspects.
-
-        Args:
-            on_failure: Is called for an instance that has failed a test.
-            on_tick: Is called at the end of each probe, and so regularly while there are suspects.
-        """
-        self._on_failure = on_failure
-        self._on_tick = on_tick
-        self._suspects: dict[Target, Record] = {}
-        self._running: dict[Target, asyncio.Task[None]] = {}
-        self._names = HostNames(forgets_deleted=True)
-
-    def set_suspects(self, suspects: dict[Target, Record]) -> None:
-        """Probe these instances from now on, and cancel the probes of all others."""
-        self._suspects = suspects
-        for target in self._running.keys() - suspects.keys():
-            self._running.pop(target).cancel()
-        self._start_probes()
-
-    def _start_probes(self) -> None:
-        waiting = [target for target in self._suspects if target not in self._running]
-        room = PROBED_MAX - len(self._running)
-        for target in sample(waiting, min(len(waiting), room)):
-            probe = partial(self._probe, target, self._suspects[target])
-            self._running[target] = start_task("suspect test", probe)
-
-    async def _probe(self, target: Target, record: Record) -> None:
-        # ``may_be_gone`` is False if the instance is suspect only because its health check times
-        # out. Its server may be busy, and tests would fill its backlog until connections fail.
-        is_testable = may_be_gone(record) and record.instance.port != NO_PORT
-        if is_testable and await _fails(record.instance, self._names):
-            self._on_failure(record)
-
-        await asyncio.sleep(PROBE_S)  # A probe without a test sleeps too, to drive ``on_tick``.
-        self._end_probe(target)
-
-    # ``start_task`` restarts a task that raises. A probe that has left ``_running`` could no longer
-    # be canceled, so it must not raise.
-    @never_raises
-    def _end_probe(self, target: Target) -> None:
-        del self._running[target]
-        self._start_probes()
-        self._on_tick()
-
-
 async def _fails(instance: Instance, names: HostNames) -> bool:
     """Return True if a connection to the instance fails. A slow name lookup is no failure."""
     loop = asyncio.get_running_loop()
@@ -320,7 +268,7 @@ class Suspects:
     """The suspect instances of one view. Only the client loop may use this class.
 
     Consumers report their experience with ``note_failure`` and ``skip``. ``on_change`` then asks
-    the owner to fill its instance pools again, which takes three calls in this order:
+    the view to fill its instance pools again, which takes three calls in this order:
 
     1. ``update`` decides which instances are dropped.
     2. ``mark_avoided`` returns the records for a pool.
@@ -330,12 +278,14 @@ class Suspects:
     def __init__(self, view: View, on_change: Callable[[], None]) -> None:
         self._view = view
         self._on_change = on_change
-        self.lost = LostInstances()
-        self.failures = FailedConnections(on_deferral_ended=on_change)
+        self.lost = _LostInstances()
+        self.failures = _FailedConnections(on_deferral_ended=on_change)
         """The failed connections to the instances that are not dropped."""
         self._in_use: dict[Target, Record] = {}
         """The suspects that the pools use or skip."""
-        self._probes = SuspectProbes(on_failure=self.note_failure, on_tick=self._expire)
+        self._probes: dict[Target, asyncio.Task[None]] = {}
+        """Tasks that test the connection to one suspect, and then sleep for ``PROBE_S``."""
+        self._names = HostNames(forgets_deleted=True)
 
         self._skipped_until: dict[Target, float] = {}
         """The event loop time until which each skipped instance is avoided."""
@@ -428,7 +378,36 @@ class Suspects:
 
         self._in_use = in_use
         self.lost.forget_unused(in_use)
-        self._probes.set_suspects(in_use)
+        for target in self._probes.keys() - in_use.keys():
+            self._probes.pop(target).cancel()
+        self._start_probes()
+
+    # Connection tests
+
+    def _start_probes(self) -> None:
+        waiting = [target for target in self._in_use if target not in self._probes]
+        room = PROBED_MAX - len(self._probes)
+        for target in sample(waiting, min(len(waiting), room)):
+            probe = partial(self._probe, target, self._in_use[target])
+            self._probes[target] = start_task("suspect test", probe)
+
+    async def _probe(self, target: Target, record: Record) -> None:
+        # ``may_be_gone`` is False if the instance is suspect only because its health check times
+        # out. Its server may be busy, and tests would fill its backlog until connections fail.
+        is_testable = may_be_gone(record) and record.instance.port != NO_PORT
+        if is_testable and await _fails(record.instance, self._names):
+            self.note_failure(record)
+
+        await asyncio.sleep(PROBE_S)  # A probe without a test sleeps too, to drive ``_expire``.
+        self._end_probe(target)
+
+    # ``start_task`` restarts a task that raises. A probe that has left ``_probes`` could no longer
+    # be canceled, so it must not raise.
+    @never_raises
+    def _end_probe(self, target: Target) -> None:
+        del self._probes[target]
+        self._start_probes()
+        self._expire()
 
     # Expiry
 

@@ -99,10 +99,19 @@ _HARMLESS_OUTCOMES: Final = frozenset(("success", "client_error", None))
 """The outcomes that are no failure of the instance. None stands for an abandoned attempt."""
 
 
-class _OpenAttempt(Protocol):
+class _Attempt(Protocol):
+    """The parts of a ``StartedCall`` that are needed to count it."""
+
+    @property
+    def instance(self) -> Instance: ...
     @property
     def began_ns(self) -> int: ...
+    @property
+    def page_part(self) -> PagePart | None: ...
+    @property
+    def is_long_poll(self) -> bool: ...
     def count_overdue(self) -> None: ...
+    def __hash__(self) -> int: ...
 
 
 class TrafficReporter:
@@ -112,7 +121,7 @@ class TrafficReporter:
         self, channel: Channel, client_loop: ClientLoop, namespace: DefaultNamespace
     ) -> None:
         self.tally = Tally()
-        self.unanswered: set[_OpenAttempt] = set()
+        self.unanswered: set[_Attempt] = set()
         """The attempts that wait for a response, and have not been reported as overdue."""
         self.is_scheduled = False
         """Whether a report will follow, so that ``schedule`` has nothing to do."""
@@ -266,21 +275,6 @@ class TrafficReporter:
             self._interval_s = wire.decode_number(response.result()) / 1000
         else:
             log.debug("The registry did not accept a traffic report. %s", error)
-
-
-class _Attempt(Protocol):
-    """The parts of a ``StartedCall`` that are needed to count it."""
-
-    @property
-    def instance(self) -> Instance: ...
-    @property
-    def began_ns(self) -> int: ...
-    @property
-    def page_part(self) -> PagePart | None: ...
-    @property
-    def is_long_poll(self) -> bool: ...
-    def count_overdue(self) -> None: ...
-    def __hash__(self) -> int: ...
 
 
 class ServiceTraffic:

@@ -33,6 +33,13 @@ Key = tuple[ServiceName, InstanceId]
 FROM_WATCH: Final[Source] = "follower"
 """The source of a view whose watch is connected. Such a view is a replica of the registry."""
 
+HOLD_S: Final = 5.0
+"""How long a view retains its instances after the registry has lost its data.
+
+The period is longer than the maximum reconnection backoff, so providers have time to register their
+instances again.
+"""
+
 
 class View:
     """A client's local copy of the watched instance records.

@@ -20,7 +20,6 @@ two ways:
 import asyncio
 import time
 from collections.abc import Callable
-from enum import Enum, auto
 from typing import Final
 
 from msgspec.structs import replace
@@ -56,63 +55,6 @@ The limit keeps the report small.
 """
 REPORTED_WHY_CHARS_MAX: Final = 200
 """The maximum length of a candidate's explanation, which also keeps that report small."""
-
-
-class NodeVerdict(Enum):
-    """The result of comparing a node with the client's data."""
-
-    READY = auto()
-    """The watch can start."""
-    BEHIND = auto()
-    """The node may still catch up, so the watch must wait."""
-    LOST_WRITES = auto()
-    """The node will not catch up, because the registry has lost the client's newer state."""
-
-
-class CatchUpWait:
-    """The wait of one view for its node."""
-
-    def __init__(self, live_view: LiveView) -> None:
-        self._live_view = live_view
-        self._since: float | None = None
-        """The event loop time at which the wait began, or None if the view is not waiting."""
-
-    def start(self) -> None:
-        """Start the wait, because the node has sent a snapshot that is older than the view."""
-        self._since = asyncio.get_running_loop().time()
-
-    def end(self) -> None:
-        self._since = None
-
-    def check(self, node: NodeProgress) -> NodeVerdict:
-        """Compare the node with the client's data, and start the wait if the node is behind.
-
-        A view without data is then loaded from the cache, so that it is usable during the wait.
-        """
-        if not self._is_behind(node):
-            return NodeVerdict.READY
-
-        since = self._since
-        if since is None:
-            since = asyncio.get_running_loop().time()
-            self._since = since
-            self._live_view.load_from_cache()
-
-        was_complete_during_wait = node.current_at >= since
-        return NodeVerdict.LOST_WRITES if was_complete_during_wait else NodeVerdict.BEHIND
-
-    def _is_behind(self, node: NodeProgress) -> bool:
-        """Return True if watching on this node would replace the data with an older state."""
-        # A node with a quorum normally resumes a watch correctly even if it lags, so no comparison
-        # is needed. If it sends an old snapshot instead, the watch calls ``start``.
-        has_quorum = not node.is_stale
-        can_resume = self._live_view.cached_revision == 0  # Data from the cache needs a snapshot.
-        is_waiting = self._since is not None
-        if has_quorum and can_resume and not is_waiting:
-            return False
-
-        entry = self._live_view.cached()
-        return entry is not None and is_older(node.cluster, node.revision, node.as_of_ms, entry)
 
 
 class ViewWatch:
@@ -160,7 +102,8 @@ class ViewWatch:
 
         self._is_rejected = False
         """Whether the registry has rejected the watch. Only a denial is retried later."""
-        self._catch_up = CatchUpWait(live_view)
+        self._behind_since: float | None = None
+        """The loop time since which the watch waits for its node to catch up, if it does."""
 
         self._routing = StagedRouting()
         """The routing rules and call settings received so far. They apply with the next event."""
@@ -193,15 +136,30 @@ class ViewWatch:
 
         node = self._context.node
         assert node is not None
-        verdict = self._catch_up.check(node)
-        if verdict is NodeVerdict.BEHIND:
-            live_view.watch_lost()
-            node.poll()  # The response leads to another call of this method.
-            return
+        if self._is_node_behind(node):
+            if self._behind_since is None:
+                self._behind_since = asyncio.get_running_loop().time()
+                live_view.load_from_cache()  # A view without data must be usable during the wait.
 
-        if verdict is NodeVerdict.LOST_WRITES:
+            has_lost_writes = node.current_at >= self._behind_since
+            if not has_lost_writes:
+                live_view.watch_lost()
+                node.poll()  # The response leads to another call of this method.
+                return
             live_view.view.roll_back()
         self._start(connection)
+
+    def _is_node_behind(self, node: NodeProgress) -> bool:
+        """Return True if watching on this node would replace the data with an older state."""
+        # A node with a quorum normally resumes a watch correctly even if it lags, so no comparison
+        # is needed. If it sends an old snapshot instead, ``_take_snapshot`` starts the wait.
+        has_quorum = not node.is_stale
+        can_resume = self.live_view.cached_revision == 0  # Data from the cache needs a snapshot.
+        if has_quorum and can_resume and self._behind_since is None:
+            return False
+
+        entry = self.live_view.cached()
+        return entry is not None and is_older(node.cluster, node.revision, node.as_of_ms, entry)
 
     def _load_static_instances(self) -> None:
         # Static instances are stored under full names, so the default namespace must be final.
@@ -212,7 +170,7 @@ class ViewWatch:
     def _start(self, connection: NodeConnection) -> None:
         live_view = self.live_view
         self._snapshot_records = []
-        self._catch_up.end()
+        self._behind_since = None
         self._revision_to_confirm = 0
         live_view.watch_id = connection.next_id()
         self._active[live_view.watch_id] = self
@@ -232,7 +190,7 @@ class ViewWatch:
         since_age_ms = 0
         if since:
             # The age is at least 1, because 0 means that it is unknown.
-            since_age_ms = max(1, time.time_ns() // 1_000_000 - live_view.age.checkpoint_ms)
+            since_age_ms = max(1, time.time_ns() // 1_000_000 - live_view.checkpoint_ms)
 
         # ``since`` covers only the local site, so tell the node the age of the instances that the
         # client has cached from remote sites. A new watch on a node without such sites skips that.
@@ -270,7 +228,7 @@ class ViewWatch:
     def end(self) -> None:
         """Stop the watch permanently, and cache the instances for use during a later outage."""
         self.live_view.stop()
-        self.live_view.saver.save_before_removal(self.live_view.service)
+        self.live_view.save_before_removal()
         self._unwatch()
 
     def _unwatch(self) -> None:
@@ -324,7 +282,7 @@ class ViewWatch:
         if is_node_behind:
             self._unwatch()
             # Discard the snapshot. ``begin`` watches again as soon as the node has caught up.
-            self._catch_up.start()
+            self._behind_since = asyncio.get_running_loop().time()
             self.begin()
         else:
             self.live_view.apply_snapshot(cluster, snapshot.revision, records, self._routing)

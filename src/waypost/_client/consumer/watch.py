@@ -89,7 +89,7 @@ class Watch:
     @property
     def age(self) -> float:
         """The time since the data was last known to be current, in seconds."""
-        return self._queue.live_view.age.seconds
+        return self._queue.live_view.age_s
 
     def close(self) -> None:
         """Stop watching and end the iteration. Closing twice has no effect."""

@@ -25,7 +25,7 @@ Warns the user before a token expires that the client cannot renew by itself.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, Protocol
@@ -87,149 +87,6 @@ GiveUp = Literal["always", "if_never_connected", "never"]
 """Whether a wait for a connection raises an error once every address has failed."""
 
 
-class AttemptInterrupter:
-    """Lets any task abort the connection attempt that is in progress."""
-
-    def __init__(self) -> None:
-        self._timeout: asyncio.Timeout | None = None
-        """A timeout without a deadline around the current attempt, or None between attempts."""
-
-    async def run(self, attempt: Awaitable[NodeConnection]) -> NodeConnection:
-        """Await an attempt, and raise ``TimeoutError`` if ``interrupt`` is called meanwhile."""
-        try:
-            async with asyncio.timeout(None) as self._timeout:
-                return await attempt
-        finally:
-            self._timeout = None
-
-    def interrupt(self) -> None:
-        """Abort the current attempt, if there is one."""
-        if self._timeout is not None and not self._timeout.expired():
-            self._timeout.reschedule(0)  # A deadline in the past expires at once.
-
-
-class LeaveRequest:
-    """A flag that asks a connected channel to move to another node."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._future: asyncio.Future[None] = loop.create_future()
-
-    @property
-    def is_set(self) -> bool:
-        return self._future.done()
-
-    def set(self) -> None:
-        if not self._future.done():
-            self._future.set_result(None)
-
-    def clear(self) -> None:
-        self._future = self._loop.create_future()
-
-    async def wait_unless_closed(self, connection: NodeConnection) -> None:
-        """Wait until the flag is set, or until the connection has closed."""
-        events: list[asyncio.Future[Any]] = [connection.closed, self._future]
-        await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
-
-
-class HandOvers:
-    """The old connections of one client that are still open."""
-
-    def __init__(self) -> None:
-        self._old_connections: set[NodeConnection] = set()
-
-    def start(self, old: NodeConnection, new: NodeConnection) -> None:
-        """Close ``old`` once the node has responded to the client's first requests on ``new``."""
-        loop = asyncio.get_running_loop()
-
-        def close_old(_responses: object = None) -> None:
-            deadline.cancel()
-            if old.is_silent:
-                old.abort("failed over from an unresponsive node")
-            else:
-                old.retire(RETIRE_S)
-
-        self._old_connections.add(old)
-        old.closed.add_done_callback(lambda _: self._old_connections.discard(old))
-        deadline = loop.call_later(HAND_OVER_S, close_old)
-
-        # The client sends its first requests on the new connection later in this event loop
-        # iteration. Call wait_for_responses() in the next iteration, so that it also waits for
-        # those requests.
-        loop.call_soon(lambda: new.wait_for_responses().add_done_callback(close_old))
-
-    def abort_all(self) -> None:
-        """Close all old connections at once, because the client is closing."""
-        for old in list(self._old_connections):
-            old.abort("closed by this client")
-
-
-class _Channel(Protocol):
-    """The parts of a ``Channel`` that are needed to move it to another node."""
-
-    @property
-    def connection(self) -> NodeConnection | None: ...
-    @property
-    def is_leaving(self) -> bool: ...
-    def leave(self) -> None: ...
-
-
-class FirstMove:
-    """The one move of a new client to a randomly chosen node."""
-
-    def __init__(
-        self, channel: _Channel, failover: NodeFailover, random: Callable[[], float]
-    ) -> None:
-        self._channel = channel
-        self._failover = failover
-        self._random = random
-        self._timer: asyncio.TimerHandle | None = None
-
-    def schedule(self, discovered: list[Address]) -> None:
-        """Decide after about ``SPREAD_S`` whether to move to one of the discovered nodes."""
-        wait_s = SPREAD_S * (0.5 + self._random())
-        self._timer = asyncio.get_running_loop().call_later(wait_s, self._move, discovered)
-
-    def cancel(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _move(self, discovered: list[Address]) -> None:
-        """Move to each discovered node with probability 1/n, to spread clients over n nodes.
-
-        For example, a client with one configured address discovers two more nodes. It then moves to
-        either of them, or stays, with a probability of 1/3 each.
-        """
-        index = int(self._random() * len(self._failover.addresses))
-        connection = self._channel.connection
-        if connection is None or connection.address in discovered or self._channel.is_leaving:
-            return  # The client is already changing nodes, or has done so.
-
-        if index < len(discovered):
-            connection.redirect_address = str(discovered[index])
-            self._channel.leave()
-
-
-class TokenWarning:
-    """A timer that logs a warning ``WARN_OF_END_MS`` before the client's token expires."""
-
-    def __init__(self) -> None:
-        self._timer: asyncio.TimerHandle | None = None
-
-    def schedule(self, token_left_ms: int) -> None:
-        """Start the timer. If the token has less time left than the notice, warn at once."""
-        notice_ms = min(token_left_ms, WARN_OF_END_MS)
-        delay_s = (token_left_ms - notice_ms) / 1000
-        text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."
-        self._timer = asyncio.get_running_loop().call_later(
-            delay_s, log.warning, text, format_time_left(notice_ms)
-        )
-
-    def cancel(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
-
 class ChannelListener(Protocol):
     """Receives connection events from a ``Channel``."""
 
@@ -260,7 +117,7 @@ class Channel:
         self._is_static = options.static is not None
         self._connect_timeout_s = options.connect_timeout_s
         self.identity = ClientOrigin(options.registry)
-        self._token_warning = TokenWarning()
+        self._token_warning: asyncio.TimerHandle | None = None
         self._listener: ChannelListener
         self._task: asyncio.Task[None]
 
@@ -287,14 +144,16 @@ class Channel:
             known = known_addresses(options.registry)
             self._failover.recall(known, former_members(options.registry))
         self._remembered = set(self._failover.addresses).difference(self._given)
-        self._attempts = AttemptInterrupter()
+        self._attempt_timeout: asyncio.Timeout | None = None
+        """Surrounds the current attempt, without a deadline, so that any task can interrupt it."""
         self._has_skipped_first_node = False
 
         # Moving to another node while connected
         self.node_search = NodeSearch(self._failover, self._open_connection, random)
-        self._hand_overs = HandOvers()
-        self._leave_request = LeaveRequest(self._loop)
-        self._first_move = FirstMove(self, self._failover, random)
+        self._old_connections: set[NodeConnection] = set()
+        self._leave_request: asyncio.Future[None] = self._loop.create_future()
+        """Done from a call of ``leave`` until that has been handled."""
+        self._spread_timer: asyncio.TimerHandle | None = None
 
     def open(self, listener: ChannelListener) -> None:
         """Start connecting in the background."""
@@ -304,14 +163,16 @@ class Channel:
     async def close(self) -> None:
         """Flush and close the connection, and stop reconnecting."""
         self._is_closed = True
-        self._token_warning.cancel()
-        self._first_move.cancel()
+        for timer in self._token_warning, self._spread_timer:
+            if timer is not None:
+                timer.cancel()
 
         self._task.cancel()
         await asyncio.wait([self._task])
         self._notify_waiters()
 
-        self._hand_overs.abort_all()
+        for old in list(self._old_connections):
+            old.abort("closed by this client")
         connection = self._latest_connection
         if connection is not None:
             self._latest_connection = None
@@ -336,11 +197,6 @@ class Channel:
     def has_connected(self) -> bool:
         """Whether the channel has ever been connected."""
         return self._has_connected
-
-    @property
-    def is_leaving(self) -> bool:
-        """Whether a call of ``leave`` is still being handled."""
-        return self._leave_request.is_set
 
     @property
     def is_starting(self) -> bool:
@@ -412,7 +268,7 @@ class Channel:
 
         if self._latest_connection is None:
             self._failover.start_over()
-            self._attempts.interrupt()  # Its packets may have been lost during the pause.
+            self._interrupt_attempt()  # Its packets may have been lost during the pause.
 
         with suppress(TimeoutError):
             async with asyncio.timeout(skip_after_s if self.has_choice else None):
@@ -437,7 +293,8 @@ class Channel:
 
         This is called if the node is stopping or silent, or if requests to it keep failing.
         """
-        self._leave_request.set()
+        if not self._leave_request.done():
+            self._leave_request.set_result(None)
 
     def suspend(self, why: str) -> None:
         """Drop the connection, and stay disconnected until ``resume`` is called."""
@@ -453,7 +310,7 @@ class Channel:
     def _set_suspended(self, *, is_suspended: bool) -> None:
         if self._is_suspended != is_suspended:
             self._is_suspended = is_suspended
-            self._attempts.interrupt()
+            self._interrupt_attempt()
             self._notify_waiters()
 
     def limit_reconnect_delay(self, delay_ms: int) -> None:
@@ -472,7 +329,11 @@ class Channel:
     def _skip_node(self) -> None:
         if self._latest_connection is None:
             self._failover.skip()
-            self._attempts.interrupt()
+            self._interrupt_attempt()
+
+    def _interrupt_attempt(self) -> None:
+        if self._attempt_timeout is not None and not self._attempt_timeout.expired():
+            self._attempt_timeout.reschedule(0)  # A deadline in the past expires at once.
 
     # The background task
 
@@ -492,7 +353,7 @@ class Channel:
 
             attempt = self._failover.next()
             try:
-                connection = await self._attempts.run(self._connect(attempt))
+                connection = await self._connect(attempt)
             except TimeoutError:  # The attempt was interrupted.
                 continue
             except WaypostError as error:
@@ -519,8 +380,13 @@ class Channel:
         self._notify_waiters()
 
     async def _connect(self, attempt: Attempt) -> NodeConnection:
-        await asyncio.sleep(attempt.wait_ms / 1000)
-        return await self._open_connection(attempt.address, attempt.timeout_factor)
+        """Make an attempt, and raise ``TimeoutError`` if it is interrupted."""
+        try:
+            async with asyncio.timeout(None) as self._attempt_timeout:
+                await asyncio.sleep(attempt.wait_ms / 1000)
+                return await self._open_connection(attempt.address, attempt.timeout_factor)
+        finally:
+            self._attempt_timeout = None
 
     async def _open_connection(self, address: Address, timeout_factor: int = 1) -> NodeConnection:
         timeout_s = self._connect_timeout_s * timeout_factor
@@ -535,7 +401,8 @@ class Channel:
         try:
             self._use(connection)
             while True:
-                await self._leave_request.wait_unless_closed(connection)
+                events: list[asyncio.Future[Any]] = [connection.closed, self._leave_request]
+                await asyncio.wait(events, return_when=asyncio.FIRST_COMPLETED)
                 if connection.closed.done():
                     break
 
@@ -544,7 +411,7 @@ class Channel:
                     await self._back_off(connection)
                 else:
                     self._use(successor)
-                    self._hand_overs.start(old=connection, new=successor)
+                    self._hand_over(old=connection, new=successor)
                     connection = successor
         except Exception as error:
             # The listener may have failed halfway through its work. Disconnect, so that the
@@ -570,7 +437,7 @@ class Channel:
     async def _back_off(self, connection: NodeConnection) -> None:
         """Stay on the node for a while, and ignore the calls of ``leave`` that arrive meanwhile."""
         await asyncio.wait([connection.closed], timeout=self.node_search.backoff_s(connection))
-        self._leave_request.clear()
+        self._leave_request = self._loop.create_future()
 
         # A silent or failing node causes further calls of ``leave`` for as long as the problem
         # lasts. A stopping node asks the client to leave only once, so repeat that request.
@@ -583,7 +450,7 @@ class Channel:
         self.node_search.reset()
         self._note_cluster(connection)
 
-        self._leave_request.clear()
+        self._leave_request = self._loop.create_future()
         connection.on_going = self.leave
         connection.on_silent = self.leave
         connection.on_nodes = partial(self._learn_nodes, connection)
@@ -591,13 +458,10 @@ class Channel:
         self._failover.moved(connection.address)
         discovered = self._learn_nodes(connection, connection.welcome.members)
         if discovered and not self._has_connected:
-            self._first_move.schedule(discovered)
+            wait_s = SPREAD_S * (0.5 + self._random())
+            self._spread_timer = self._loop.call_later(wait_s, self._spread, discovered)
 
-        # A client that has logged in with a JWT renews its token by itself, and needs no warning.
-        self._token_warning.cancel()
-        has_logged_in = bool(self.identity.login.token)
-        if connection.welcome.token_left_ms and not has_logged_in:
-            self._token_warning.schedule(connection.welcome.token_left_ms)
+        self._plan_token_warning(connection.welcome.token_left_ms)
 
         self._has_connected = True
         self.refusal = None
@@ -625,6 +489,61 @@ class Channel:
             )
         self.cluster = cluster
         self.seen = 0
+
+    def _plan_token_warning(self, token_left_ms: int) -> None:
+        """Warn ``WARN_OF_END_MS`` before the token expires, or at once if less time is left."""
+        if self._token_warning is not None:
+            self._token_warning.cancel()
+
+        # A client that has logged in with a JWT renews its token by itself, and needs no warning.
+        if token_left_ms and not self.identity.login.token:
+            notice_ms = min(token_left_ms, WARN_OF_END_MS)
+            delay_s = (token_left_ms - notice_ms) / 1000
+            text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."
+            self._token_warning = self._loop.call_later(
+                delay_s, log.warning, text, format_time_left(notice_ms)
+            )
+
+    # Moving to another node
+
+    def _hand_over(self, old: NodeConnection, new: NodeConnection) -> None:
+        """Close ``old`` once the node has responded to the client's first requests on ``new``.
+
+        Until then, ``old`` keeps the session alive. If the client closed it earlier, the registry
+        would see the provider disconnect.
+        """
+
+        def close_old(_responses: object = None) -> None:
+            deadline.cancel()
+            if old.is_silent:
+                old.abort("failed over from an unresponsive node")
+            else:
+                old.retire(RETIRE_S)
+
+        self._old_connections.add(old)
+        old.closed.add_done_callback(lambda _: self._old_connections.discard(old))
+        deadline = self._loop.call_later(HAND_OVER_S, close_old)
+
+        # The client sends its first requests on the new connection later in this event loop
+        # iteration. Call wait_for_responses() in the next iteration, so that it also waits for
+        # those requests.
+        self._loop.call_soon(lambda: new.wait_for_responses().add_done_callback(close_old))
+
+    def _spread(self, discovered: list[Address]) -> None:
+        """Move to each discovered node with probability 1/n, to spread clients over n nodes.
+
+        For example, a client with one configured address discovers two more nodes. It then moves to
+        either of them, or stays, with a probability of 1/3 each. Without this, all clients would
+        stay on the addresses that they were configured with.
+        """
+        index = int(self._random() * len(self._failover.addresses))
+        connection = self.connection
+        if connection is None or connection.address in discovered or self._leave_request.done():
+            return  # The client is already changing nodes, or has done so.
+
+        if index < len(discovered):
+            connection.redirect_address = str(discovered[index])
+            self.leave()
 
     # The addresses of the nodes
 

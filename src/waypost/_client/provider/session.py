@@ -20,7 +20,6 @@ instance's address. The result only leads to a warning in the log, and never end
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -81,86 +80,6 @@ Several attempts must fit into that time, in case one fails.
 """
 
 
-class AddressVerifier:
-    """Runs one background task for each new instance of a client."""
-
-    def __init__(
-        self,
-        current_connection: Callable[[], NodeConnection | None],
-        wait_while_pending: Callable[[DesiredInstance], Awaitable[None]],
-    ) -> None:
-        self._current_connection = current_connection
-        self._wait_while_pending = wait_while_pending
-        self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._paused_until = 0.0
-
-    def start(self, desired: DesiredInstance) -> None:
-        """Start a task that tests an instance once it is registered."""
-        task = start_task("connection test", partial(self._verify, desired))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    def cancel_all(self) -> None:
-        for task in list(self._tasks):
-            task.cancel()
-
-    def note_node_capacity(self, *, can_verify: bool) -> None:
-        """Record whether the node has reported that it can run another test at the moment."""
-        self._paused_until = 0.0 if can_verify else self._loop.time() + VERIFY_PAUSE_S
-
-    async def _verify(self, desired: DesiredInstance) -> None:
-        await self._wait_while_pending(desired)
-        instance = desired.instance
-        connection = self._current_connection()
-        local_host = None if connection is None else connection.local_host
-
-        # A node on another machine cannot test a loopback address.
-        is_node_remote = local_host is not None and not is_loopback(local_host)
-        if is_node_remote and is_loopback(instance.host):
-            warn_about_loopback(instance.host, instance.port)
-            return
-        if self._loop.time() < self._paused_until:
-            return
-
-        try:
-            await self._warn_if_unreachable(desired, instance)
-        except WaypostError as error:
-            log.debug("Could not verify that %s is reachable. %s", instance.id, error)
-
-            # If the host is the connection's local address, but the node sees the client at another
-            # address, then NAT has translated the address on the way.
-            is_host_from_connection = desired.has_default_host and instance.host == local_host
-            if is_host_from_connection and _SEEN_ELSEWHERE in error.message:
-                warn_about_translation(instance.host, instance.port)
-
-    async def _warn_if_unreachable(self, desired: DesiredInstance, instance: Instance) -> None:
-        """Let the node connect to an instance, and log a warning if every attempt fails."""
-        body = wire.encode(provider_wire.Verify(instance.service, instance.id))
-        last_failure = ""
-        for delay_s in VERIFY_AFTER_S:
-            await asyncio.sleep(delay_s)
-            connection = self._current_connection()  # The client may have reconnected meanwhile.
-            if desired.state != "registered" or connection is None:
-                return
-
-            verified = provider_wire.decode_verified(await connection.request(wire.VERIFY, body))
-            if verified.reachable:
-                return
-            if desired.health == "draining":
-                return  # A draining instance may have closed its port on purpose.
-            last_failure = verified.why
-
-        log.warning(
-            "%s is registered at %s, but failed the registry's connection test. %s If consumers "
-            "cannot connect either, set host= or, for a hook or a command, $WAYPOST_INSTANCE_HOST "
-            "to an address at which they reach the server.",
-            instance.id,
-            join_host_port(instance.host, instance.port),
-            last_failure,
-        )
-
-
 class ClientSession:
     """The operations on a client's instances. Each change ends with ``CommandSender.push``."""
 
@@ -197,7 +116,9 @@ class ClientSession:
             on_progress=self._notify_waiters,
         )
         self._attachment = self._sender.attachment
-        self._verifier = AddressVerifier(lambda: self._sender.connection, self._wait_while_pending)
+        self._loop = asyncio.get_running_loop()
+        self._verifications: set[asyncio.Task[None]] = set()
+        self._verify_paused_until = 0.0
 
     # Operations on instances
 
@@ -336,15 +257,6 @@ class ClientSession:
             await self._changed.wait()
         return desired.error
 
-    async def _wait_while_pending(self, desired: DesiredInstance) -> None:
-        while desired.state == "pending":
-            await self._changed.wait()
-
-    def verify(self, desired: DesiredInstance) -> None:
-        """Start a task that warns if the registry cannot reach the instance."""
-        if self.registers and desired.instance.port != PLACEHOLDER_PORT:
-            self._verifier.start(desired)
-
     def refusal(self, desired: DesiredInstance) -> WaypostError | None:
         """Return the registry's reason for not accepting an instance, if it has given one.
 
@@ -370,6 +282,71 @@ class ClientSession:
         self.desired_state.set_unable(why)
         self._sender.push()
 
+    # Testing whether a new instance is reachable
+
+    def verify(self, desired: DesiredInstance) -> None:
+        """Ask the node to connect to an instance once it is registered, in the background.
+
+        A failure only leads to a warning in the log, and never ends the registration.
+        """
+        if self.registers and desired.instance.port != PLACEHOLDER_PORT:
+            task = start_task("connection test", partial(self._verify, desired))
+            self._verifications.add(task)
+            task.add_done_callback(self._verifications.discard)
+
+    async def _verify(self, desired: DesiredInstance) -> None:
+        while desired.state == "pending":
+            await self._changed.wait()
+
+        instance = desired.instance
+        connection = self._sender.connection
+        local_host = None if connection is None else connection.local_host
+
+        # A node on another machine cannot test a loopback address.
+        is_node_remote = local_host is not None and not is_loopback(local_host)
+        if is_node_remote and is_loopback(instance.host):
+            warn_about_loopback(instance.host, instance.port)
+            return
+        if self._loop.time() < self._verify_paused_until:
+            return
+
+        try:
+            await self._warn_if_unreachable(desired, instance)
+        except WaypostError as error:
+            log.debug("Could not verify that %s is reachable. %s", instance.id, error)
+
+            # If the host is the connection's local address, but the node sees the client at another
+            # address, then NAT has translated the address on the way.
+            is_host_from_connection = desired.has_default_host and instance.host == local_host
+            if is_host_from_connection and _SEEN_ELSEWHERE in error.message:
+                warn_about_translation(instance.host, instance.port)
+
+    async def _warn_if_unreachable(self, desired: DesiredInstance, instance: Instance) -> None:
+        """Let the node connect to an instance, and log a warning if every attempt fails."""
+        body = wire.encode(provider_wire.Verify(instance.service, instance.id))
+        last_failure = ""
+        for delay_s in VERIFY_AFTER_S:
+            await asyncio.sleep(delay_s)
+            connection = self._sender.connection  # The client may have reconnected meanwhile.
+            if desired.state != "registered" or connection is None:
+                return
+
+            verified = provider_wire.decode_verified(await connection.request(wire.VERIFY, body))
+            if verified.reachable:
+                return
+            if desired.health == "draining":
+                return  # A draining instance may have closed its port on purpose.
+            last_failure = verified.why
+
+        log.warning(
+            "%s is registered at %s, but failed the registry's connection test. %s If consumers "
+            "cannot connect either, set host= or, for a hook or a command, $WAYPOST_INSTANCE_HOST "
+            "to an address at which they reach the server.",
+            instance.id,
+            join_host_port(instance.host, instance.port),
+            last_failure,
+        )
+
     # Events of the connection
 
     def connected(self, connection: NodeConnection) -> None:
@@ -392,7 +369,9 @@ class ClientSession:
 
     def _on_attached(self, attached: provider_wire.Attached) -> None:
         """Register the instances again that are missing from the response to an ATTACH request."""
-        self._verifier.note_node_capacity(can_verify=attached.can_verify)
+        self._verify_paused_until = (
+            0.0 if attached.can_verify else self._loop.time() + VERIFY_PAUSE_S
+        )
         self.desired_state.attached(attached.revision, _incarnations_by_key(attached.holds))
         self._sender.push()
 
@@ -400,7 +379,8 @@ class ClientSession:
 
     async def close(self) -> None:
         """Close the session. The registry then removes the session's instances immediately."""
-        self._verifier.cancel_all()
+        for task in list(self._verifications):
+            task.cancel()
 
         # Registrations may have followed an ATTACH request that is still in flight.
         await self._attachment.wait_for_response(GOODBYE_S)

@@ -68,8 +68,7 @@ class Laptop:
 async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterator[Laptop]:
     async with running_server(http_port=None) as registry:
         machine = Laptop(registry.native_address)
-        for module in (pauses, pauses):
-            monkeypatch.setattr(module, "time", lambda: time.time() + machine.slept_s)
+        monkeypatch.setattr(pauses, "time", lambda: time.time() + machine.slept_s)
         machine.server = await asyncio.start_server(machine.relay, "127.0.0.1", 0)
         relayed = f"127.0.0.1:{machine.server.sockets[0].getsockname()[1]}"
         try:
@@ -172,7 +171,7 @@ async def test_old_view_is_used_if_the_registry_is_silent(monkeypatch: pytest.Mo
         await (orders := machine.client.service("orders")).ready()
 
         assert orders.pick().port == 1
-        assert not core_of(machine.client).pauses._round_trips.latest.done()
+        assert not core_of(machine.client).pauses._trip.done()
 
 
 @pytest.mark.usefixtures("long_wait")
@@ -195,7 +194,7 @@ async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) ->
 
         await machine.client.service("orders").ready()
 
-        assert core_of(machine.client).pauses._round_trips.latest is None
+        assert core_of(machine.client).pauses._trip is None
 
 
 @pytest.mark.virtual_time
@@ -209,7 +208,7 @@ async def test_second_pause_of_an_outage_waits_less(monkeypatch: pytest.MonkeyPa
 
         await orders.ready()
 
-        assert not core_of(machine.client).pauses._round_trips.latest.done()
+        assert not core_of(machine.client).pauses._trip.done()
 
 
 async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
