@@ -38,8 +38,8 @@ from waypost._protocol.native.commands import (
     SetHealth,
     decode_batch,
 )
+from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.session_ids import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.pki.node_keys import PeerCredentials, require_secret
 from waypost._server.registry.auth.principals import OperatorPrincipal, Principal

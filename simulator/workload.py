@@ -35,7 +35,7 @@ from waypost._protocol.native.commands import (
     SetHealth,
     Transact,
 )
-from waypost._server.catalog.lock_sessions import session_of
+from waypost._server.catalog.keys.lock_sessions import session_of
 from waypost.model import Health, Instance
 
 UNCHECKED_OPERATIONS = ("attach", "detach", "batch", "check", "hold", "transact")

@@ -736,7 +736,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S5",
         "session-owner-is-not-checked",
-        "waypost._server.catalog.permissions",
+        "waypost._server.catalog.access.permissions",
         'is_own = session.startswith(session_of(identity.name, ""))',
         "is_own = True",
         ("simulate",),

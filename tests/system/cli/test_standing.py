@@ -12,7 +12,7 @@ from tests.support.processes import Cli, Process
 from tests.support.secured import connection_string_for
 from tests.support.standings import confirm, put_record, record_on
 from waypost._server.app import Server
-from waypost._server.catalog.runs import split_runs
+from waypost._server.catalog.configuration.runs import split_runs
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only systemd confirms programs.")
 

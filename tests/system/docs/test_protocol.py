@@ -35,7 +35,7 @@ from waypost._protocol.reports import traffic
 from waypost._protocol.routing import readiness, rollouts
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.api.native import connection, framed_connection, requester
-from waypost._server.catalog import bulk_outcomes, deduplication
+from waypost._server.catalog import deduplication
 from waypost.model import _limits
 from waypost.testing._registry import TemporaryRegistry
 
@@ -190,7 +190,7 @@ def test_documented_limits_match_the_code() -> None:
         requester,
         model,
         deduplication,
-        bulk_outcomes,
+        deduplication,
         wire,
         _limits,
     ):

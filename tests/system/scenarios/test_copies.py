@@ -17,7 +17,7 @@ from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._server.catalog import instances
+from waypost._server.catalog.instances import registrations
 from waypost.model import Instance
 
 pytestmark = pytest.mark.virtual_time
@@ -186,7 +186,7 @@ async def test_refused_replica_tries_again(
 ) -> None:
     copy.id = "m2-r1-1"
     with monkeypatch.context() as patch:
-        patch.setattr(instances, "INSTANCES_PER_SERVICE_MAX", 1)
+        patch.setattr(registrations, "INSTANCES_PER_SERVICE_MAX", 1)
         copy.launch()
         await advance(10)
         assert copy.lifecycle.registrar.is_refused

@@ -13,7 +13,7 @@ from waypost._protocol.native.applications import ApplicationRecord, RecordedPro
 from waypost._protocol.native.commands import Apply
 from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
-from waypost._server.catalog.runs import CRASH_GAP_MS
+from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 from waypost._supervisor.runs import PATIENCE_S, Recorder
 
 pytestmark = pytest.mark.virtual_time

@@ -21,9 +21,9 @@ from waypost._consensus.core.messages import Prepare
 from waypost._consensus.core.raft import RaftCore
 from waypost._consensus.epochs.handover import Handover
 from waypost._protocol.native.commands import PutKey
-from waypost._server.catalog.draft import Draft, Miss
 from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.history import EntryChanges
+from waypost._server.catalog.keys.pairs import Draft, Miss
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.registry.reads.watches import Watches
 

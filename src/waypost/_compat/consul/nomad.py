@@ -26,7 +26,7 @@ from waypost._compat.consul.precedence import may_change
 from waypost._protocol.access.identities import Grants, Identity, covers
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._server.catalog.denials import denied
+from waypost._server.catalog.access.permissions import denied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import (

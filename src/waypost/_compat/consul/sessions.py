@@ -19,7 +19,7 @@ from waypost._protocol.health_checks import ALIVE, agent_session
 from waypost._protocol.native.commands import OpenLockSession
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
-from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
+from waypost._server.catalog.keys.lock_sessions import LOCK_DELAY_MS_MAX
 from waypost._server.catalog.tables.lock_sessions import LockSession, split_check
 from waypost._server.runtime.chunking import sorted_cooperatively
 from waypost.errors import Invalid, UnknownLockSession

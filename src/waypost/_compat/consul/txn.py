@@ -52,7 +52,7 @@ from waypost._protocol.native.commands import (
     ReadKey,
 )
 from waypost._server.api.http_server.responses import BufferedResponse
-from waypost._server.catalog.draft import Miss
+from waypost._server.catalog.keys.pairs import Miss
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read
 from waypost.errors import Invalid
 from waypost.model._limits import OPERATIONS_MAX, VALUE_BYTES_MAX

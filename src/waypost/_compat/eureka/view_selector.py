@@ -7,7 +7,7 @@ for, which Eureka calls *regions*. Each view caches its responses, so clients sh
 from typing import Final
 
 from waypost._compat.eureka.catalog_view import WITHOUT_NAMESPACE, CatalogView, NodeCaches
-from waypost._server.catalog.service_access import sees_one_namespace
+from waypost._server.catalog.access.grants import sees_one_namespace
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.views.interface import ReadView
 

@@ -15,8 +15,8 @@ from waypost._compat.nacos.host_list import HostList, HostsAcrossSites, split_si
 from waypost._compat.nacos.names import NacosName, name_of, read_name
 from waypost._compat.nacos.namespaces import namespace_for
 from waypost._protocol.native import wire
-from waypost._server.catalog.denials import denied_lookup
-from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.access.grants import may_request
+from waypost._server.catalog.access.permissions import denied_lookup
 from waypost._server.catalog.rows import unpack
 from waypost._server.registry.auth.needs import RESOLVE
 from waypost._server.registry.auth.principals import Principal

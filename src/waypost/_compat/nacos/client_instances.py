@@ -23,7 +23,7 @@ from waypost._compat.nacos.payloads import InstanceRequest, Message
 from waypost._compat.nacos.standby import Standby
 from waypost._compat.nacos.write_queue import WriteQueue
 from waypost._protocol.native.commands import Attach, Deregister, Detach, encode_part
-from waypost._server.catalog.session_ids import session_of
+from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.registry.auth.principals import PROTOCOL, Principal, origin_of
 from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.errors import unwrap

@@ -21,7 +21,7 @@ from waypost._net.name_caches import name_cache
 from waypost._net.protobuf import FieldValues
 from waypost._protocol.field_limits import validate_json_size
 from waypost._server.api.http_server.errors import code_of
-from waypost._server.catalog.denials import NEEDS_TOKEN
+from waypost._server.catalog.access.permissions import NEEDS_TOKEN
 from waypost._server.registry.auth.principals import Principal
 from waypost.errors import (
     Denied,

@@ -35,7 +35,7 @@ from waypost._compat.nacos.names import NacosName, name_of
 from waypost._net.host_port import join_host_port
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Command, Deregister, Register, SetHealth
-from waypost._server.catalog.leases import has_silent_session
+from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features

@@ -23,38 +23,25 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.versioned import as_of
 from waypost._protocol.versions import NEWEST, V2
-from waypost._server.catalog import (
-    applications,
-    checks,
-    configure,
-    crashes,
-    downtime,
-    draft,
-    enforcement,
-    events,
-    host_drains,
-    identities,
-    instances,
-    leases,
-    lock_sessions,
-    nodes,
-    overrides,
-    restores,
-    routing,
-    runs,
-    timeouts,
-    token_expiry,
-    tokens,
-    transactions,
-    trust,
-    trust_rules,
-    workloads,
-)
+from waypost._server.catalog import transactions
+from waypost._server.catalog.access import identities, token_expiry, trust, trust_rules, workloads
+from waypost._server.catalog.access.permissions import needs_identity
+from waypost._server.catalog.configuration import applications, declarations, runs
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.catalog.history import Author, EntryChanges
-from waypost._server.catalog.ownership import release_removed_keys, run_as_owner
-from waypost._server.catalog.permissions import needs_identity
+from waypost._server.catalog.instances import (
+    checks,
+    crashes,
+    nodes,
+    overrides,
+    registrations,
+    sessions,
+)
+from waypost._server.catalog.keys import events, lock_sessions, pairs
+from waypost._server.catalog.quotas import release_removed_keys, run_as_owner
+from waypost._server.catalog.routing import rules
+from waypost._server.catalog.snapshots import restores
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.errors import Denied
 
@@ -93,7 +80,7 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     if catalog.overrides.gone:
         overrides.expire(catalog)
     if catalog.overrides.hosts:
-        host_drains.expire_host_drains(catalog, before_ms)
+        overrides.expire_host_drains(catalog, before_ms)
 
     if batch.wall_ms:
         catalog.wall_ms = batch.wall_ms
@@ -104,7 +91,7 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     # Correct the deadlines of tokens if the wall clock has jumped. The identities' revision is 0 if
     # no identity has ever existed, and a wall clock is 0 if it is unknown.
     if catalog.identities.revision and batch.wall_ms and wall_before_ms:
-        downtime.follow_clock(catalog, before_ms, wall_before_ms)
+        token_expiry.follow_clock(catalog, before_ms, wall_before_ms)
 
     # The service table records its changes directly in this entry's results.
     catalog.services.changes = entry.changes
@@ -117,9 +104,9 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 
     # Repeat the decisions that depend on the instances which the writes may have changed.
     if catalog.checks.timed_out:
-        timeouts.review_timeouts(catalog)
+        checks.review_timeouts(catalog)
     if catalog.routing_rules:
-        routing.review_canaries(catalog)
+        rules.review_canaries(catalog)
     if catalog.crashes:
         crashes.review(catalog)
 
@@ -198,39 +185,39 @@ def _raise_version(catalog: Catalog, command: RaiseVersion) -> Outcome:
 
 _Handler = Callable[[Catalog, Any], Outcome]
 _HANDLERS: Final[tuple[_Handler, ...]] = (
-    instances.register,
-    instances.register_checked,
-    instances.set_health,
+    registrations.register,
+    registrations.register_checked,
+    registrations.set_health,
     overrides.override,
-    host_drains.drain_host,
-    configure.apply,
+    overrides.drain_host,
+    declarations.apply,
     runs.record_run,
     applications.put_application,
-    routing.set_routing,
-    enforcement.set_mutual_tls,
-    instances.deregister,
-    instances.reap_check,
-    leases.attach,
-    leases.detach,
-    leases.suspect,
-    leases.expire,
-    leases.sweep,
+    rules.set_routing,
+    rules.set_mutual_tls,
+    registrations.deregister,
+    registrations.reap_check,
+    sessions.attach,
+    sessions.detach,
+    sessions.suspect,
+    sessions.expire,
+    sessions.sweep,
     checks.put_check,
     checks.drop_check,
     checks.report_check,
     nodes.put_node,
     nodes.drop_node,
     nodes.remove_machine,
-    draft.put_key,
-    draft.drop_key,
+    pairs.put_key,
+    pairs.drop_key,
     lock_sessions.open_lock_session,
     lock_sessions.close_lock_session,
     events.fire_event,
     transactions.transact,
     identities.act_for,
     identities.put_identity,
-    tokens.add_credential,
-    tokens.obtain_token,
+    identities.add_credential,
+    identities.obtain_token,
     identities.revoke_identity,
     token_expiry.expire_credentials,
     trust_rules.put_trust_rule,

@@ -18,23 +18,90 @@ Invariants:
 - Windows are ordered by the time of each client's last new write.
 - A window is never empty. It holds the client's highest applied sequence numbers, in order.
 - A duplicate changes nothing, including the order of the windows.
+
+Save the outcomes of writes that are more than one number, so that a retry gets them again.
+
+``deduplication`` stores a single numeric outcome directly with the client's recent writes. Refusals
+and the outcomes of multi-command writes go into this *bulk* table, which limits both the number of
+outcomes and their size. A full table evicts old writes.
+
+Choose the entries that a full table of ``deduplication`` evicts.
+
+Each entry belongs to a client. A client belongs to an identity, and an identity to a *tenant*,
+which is a group of identities that share their limits (see the module ``tenants``).
+
+Normally the oldest entries are evicted. If one tenant dominates the table, however, that tenant
+loses its own entries, so that it cannot push out those of other tenants.
+
+The format in which ``deduplication`` stores the recent writes of one client, its *window*.
+
+To save memory, a window is a flat deque with three items per write: the sequence number that the
+client gave to the write, the revision at which it was applied, and its outcome. For example,
+``[7, 120, 0, 8, 125, None]`` says that write 7 was applied at revision 120 with the outcome 0, and
+write 8 at revision 125 with outcomes that are stored elsewhere.
+
+The writes are sorted by sequence number, and a window is never empty. Adding a write to a full
+window discards the oldest one.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterator
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, starmap, takewhile
-from typing import Final
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from waypost._protocol.native.commands import ActFor, Command, LogBatch, Origin, Outcome, Refused
 from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
-from waypost._server.catalog import write_windows
-from waypost._server.catalog.bulk_outcomes import BULK_MAX, BulkTable, PackedOutcomes, WriteId
-from waypost._server.catalog.client_fairness import _keys_to_evict, identity_of_client
-from waypost._server.catalog.write_windows import NEWEST_SEQ, SavedWrite, Window
+from waypost._server.indexes import add_count
+from waypost._server.tenants import tenant_of
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
+
+_DOMINANT_SHARE: Final = 8
+"""A tenant or identity *dominates* a table if it has the most entries, and more than 1/8 of all."""
+_FORGOTTEN_SHARE: Final = 64
+"""When a table is full, the oldest 1/64 of its entries are evicted together.
+
+Finding the first item of a dict requires skipping all slots deleted before it, so evicting one
+entry at a time would be slow.
+"""
+_Key = TypeVar("_Key")
+
+BULK_MAX: Final = 1 << 20
+"""The maximum total number of saved outcomes, about a million. It bounds the memory use."""
+_OVERHEAD_OUTCOMES: Final = 8
+"""What each saved write counts toward ``BULK_MAX``, in addition to its own outcomes."""
+
+BULK_BYTES_MAX: Final = 32 << 20
+"""The maximum total size of the saved outcomes, 32 MiB.
+
+``BULK_MAX`` successful outcomes need less than this, so only refusals can reach the limit.
+"""
+_OVERHEAD_BYTES: Final = 128
+"""What each saved write counts toward ``BULK_BYTES_MAX``, in addition to its own size."""
+
+WriteId = tuple[str, int]
+"""The client id and the sequence number of a write."""
+PackedOutcomes = tuple[int, bytes]
+"""A pair of a write's outcome count and its MessagePack-encoded outcomes.
+
+The outcomes are stored encoded, because decoded outcomes need eight times as much memory.
+"""
+
+Window = deque[int | None]
+
+FIELDS: Final = 3
+"""The number of items that one write has in a window."""
+_SEQ: Final = 0
+"""The position of the sequence number among a write's items."""
+_REVISION: Final = 1
+_OUTCOME: Final = 2
+NEWEST_SEQ: Final = -FIELDS
+"""The index of the highest sequence number in a window, for code that cannot afford a call."""
+_FULL: Final = WRITES_PER_CLIENT * FIELDS
+"""The length of a full window."""
 
 CLIENTS_MAX: Final = 65_536
 """The maximum number of clients whose recent writes are tracked.
@@ -57,6 +124,145 @@ Run = Callable[[list[Command], str], list[Outcome]]
 """A function that applies one write. Its arguments are the commands and the protocol name."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(list[Outcome]).decode
+
+
+def identity_of_client(client: str) -> str:
+    """Return the identity in a client id of the form "IDENTITY/ID", or "" if there is none."""
+    identity, slash, _ = client.partition("/")
+    return identity if slash else ""
+
+
+def _keys_to_evict(
+    table: dict[_Key, Any], usage: Counter[str], identity_of: Callable[[_Key], str]
+) -> list[_Key]:
+    """Return the oldest keys of a full table. ``usage`` has each identity's part of the table.
+
+    If a tenant dominates the table, return only its keys. If one identity dominates that tenant's
+    part, return only the keys of that identity.
+    """
+    by_tenant = Counter[str]()
+    for identity, size in usage.items():
+        by_tenant[tenant_of(identity)] += size
+
+    keys: Iterable[_Key] = table
+    tenant = _dominant(by_tenant)
+    if tenant is not None:
+        of_tenant = Counter(
+            {name: size for name, size in usage.items() if tenant_of(name) == tenant}
+        )
+        dominant_identity = _dominant(of_tenant)
+        evicted = of_tenant.keys() if dominant_identity is None else {dominant_identity}
+        keys = (key for key in table if identity_of(key) in evicted)
+
+    count = max(1, len(table) // _FORGOTTEN_SHARE)
+    return list(islice(keys, count))
+
+
+def _dominant(usage: Counter[str]) -> str | None:
+    """Return the party that dominates a table, if there is one. The name decides a tie."""
+    if not usage:
+        return None
+    party = max(usage, key=lambda name: (usage[name], name))
+    return party if usage[party] * _DOMINANT_SHARE > usage.total() else None
+
+
+class BulkTable:
+    """The saved refusals, and the saved outcomes of multi-command writes."""
+
+    __slots__ = ("_bytes", "_bytes_by_identity", "_count", "_count_max", "writes")
+
+    def __init__(self, count_max: int) -> None:
+        self.writes: dict[WriteId, PackedOutcomes] = {}
+        """The outcomes of each write, in log order."""
+        self._count_max = count_max
+        self._count = 0
+        """The number of outcomes, with overhead. ``_count_max`` limits it."""
+        self._bytes = 0
+        """The size of the outcomes, with overhead. ``BULK_BYTES_MAX`` limits it."""
+        self._bytes_by_identity = Counter[str]()
+
+    def put(self, client: str, seq: int, count: int, packed: bytes) -> None:
+        # The key can already exist if the client has lost its window and then sent the same
+        # sequence number again. In that case, discard the old outcomes.
+        if (client, seq) in self.writes:
+            self.drop((client, seq))
+
+        size = len(packed) + _OVERHEAD_BYTES
+        self.writes[client, seq] = count, packed
+        self._count += count + _OVERHEAD_OUTCOMES
+        self._bytes += size
+        self._bytes_by_identity[identity_of_client(client)] += size
+
+    def drop(self, write: WriteId) -> None:
+        client, _ = write
+        count, packed = self.writes.pop(write)
+        size = len(packed) + _OVERHEAD_BYTES
+        self._count -= count + _OVERHEAD_OUTCOMES
+        self._bytes -= size
+        add_count(self._bytes_by_identity, identity_of_client(client), -size)
+
+    def trim(self) -> None:
+        """Evict old writes until the table is within its limits."""
+        while self._count > self._count_max or self._bytes > BULK_BYTES_MAX:
+            for oldest in _keys_to_evict(self.writes, self._bytes_by_identity, _identity_of_write):
+                self.drop(oldest)
+
+
+def _identity_of_write(write: WriteId) -> str:
+    client, _ = write
+    return identity_of_client(client)
+
+
+class SavedWrite(NamedTuple):
+    """What a window remembers about a write."""
+
+    revision: Revision
+    outcome: int | None
+    """None for a refusal or a multi-command write, whose outcomes are in ``bulk_outcomes``."""
+
+
+def _from_fields(fields: list[int | None]) -> Window:
+    return deque(fields, _FULL)
+
+
+def _with_write(window: Window | None, seq: int, revision: Revision, outcome: int | None) -> Window:
+    """Return a copy of a window with one more write, or a first window if ``window`` is None."""
+    if window is None:
+        return deque((seq, revision, outcome), _FULL)
+
+    fields = list(window)
+    start = FIELDS * bisect_left(list(_column(window, _SEQ)), seq)
+    return deque([*fields[:start], seq, revision, outcome, *fields[start:]], _FULL)
+
+
+def _find_write(window: Window, seq: int) -> SavedWrite | None:
+    """Return the write with a sequence number, or None if it is not in the window."""
+    seqs = list(_column(window, _SEQ))
+    if seq not in seqs:
+        return None
+    start = FIELDS * seqs.index(seq)
+    return SavedWrite(cast("Revision", window[start + _REVISION]), window[start + _OUTCOME])
+
+
+def _is_full(window: Window) -> bool:
+    return len(window) == _FULL
+
+
+def _oldest_seq(window: Window) -> int:
+    return cast("int", window[_SEQ])
+
+
+def _latest_revision(window: Window) -> Revision:
+    return max(_column(window, _REVISION))
+
+
+def _revisions_by_seq(window: Window) -> dict[int, Revision]:
+    return dict(zip(_column(window, _SEQ), _column(window, _REVISION), strict=True))
+
+
+def _column(window: Window, field: int) -> Iterator[int]:
+    """Iterate over one field, ``_SEQ`` or ``_REVISION``, of each write in a window."""
+    return cast("Iterator[int]", islice(window, field, None, FIELDS))
 
 
 class Origins:
@@ -138,14 +344,14 @@ class Origins:
         cutoff = self.previous_expiry_revision
 
         def is_idle(client: str) -> bool:
-            return write_windows._latest_revision(windows[client]) < cutoff
+            return _latest_revision(windows[client]) < cutoff
 
         def is_old(write: WriteId) -> bool:
             client, seq = write
             window = windows.get(client)
-            if window is None or seq < write_windows._oldest_seq(window):
+            if window is None or seq < _oldest_seq(window):
                 return True
-            return write_windows._revisions_by_seq(window).get(seq, 0) < cutoff
+            return _revisions_by_seq(window).get(seq, 0) < cutoff
 
         # Both tables have their oldest entries first.
         for client in list(takewhile(is_idle, islice(windows, _EXPIRED_MAX))):
@@ -156,7 +362,7 @@ class Origins:
 
     def restore_window(self, client: str, fields: list[int | None]) -> None:
         """Restore a client's recent writes from a snapshot."""
-        self._windows[client] = write_windows._from_fields(fields)
+        self._windows[client] = _from_fields(fields)
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         """Restore the outcomes of a multi-command write from a snapshot."""
@@ -186,17 +392,17 @@ class Origins:
         seq = origin.seq
         window = self._windows.get(client)
         if window is not None:
-            saved = write_windows._find_write(window, seq)
+            saved = _find_write(window, seq)
             if saved is not None:
                 return self._answer_duplicate(index, write, origin, saved)
-            if write_windows._is_full(window) and seq < write_windows._oldest_seq(window):
+            if _is_full(window) and seq < _oldest_seq(window):
                 return _too_old(origin, write), None  # The write may already have been applied.
 
         # The write is new. Give its client a new window, at the end of ``_windows``.
         outcomes = run(write, protocol)
         outcome = self._save(client, seq, outcomes)
         self._windows.pop(client, None)
-        self._windows[client] = write_windows._with_write(window, seq, index, outcome)
+        self._windows[client] = _with_write(window, seq, index, outcome)
 
         if len(self._windows) > self._clients_max:
             usage = Counter(map(identity_of_client, self._windows))

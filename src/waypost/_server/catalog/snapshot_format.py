@@ -21,9 +21,9 @@ from waypost._decoding import UNDECODABLE
 from waypost._protocol.versioned import encode_as_of
 from waypost._protocol.versions import NEWEST
 from waypost._server.catalog.history import CHANGES_MAX
-from waypost._server.catalog.snapshot_frames import MAGIC, FormatPrefix, Frame, damaged
-from waypost._server.catalog.snapshot_loader import SnapshotLoader
-from waypost._server.catalog.snapshot_writer import capture_frames
+from waypost._server.catalog.snapshots.frames import MAGIC, FormatPrefix, Frame, damaged
+from waypost._server.catalog.snapshots.loader import SnapshotLoader
+from waypost._server.catalog.snapshots.writer import capture_frames
 from waypost._server.catalog.state import Catalog
 from waypost.errors import unsupported_format
 

@@ -20,11 +20,11 @@ from waypost._protocol.native.commands import ActFor, Command, Outcome, Suspect
 from waypost._protocol.native.declarations import Entry, EntryChange
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.versions import NEWEST
-from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import Author, EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.checks import CheckTable
+from waypost._server.catalog.tables.copy_on_write import Capture
 from waypost._server.catalog.tables.declarations import DeclarationTable
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.catalog.tables.identities import IdentityTable

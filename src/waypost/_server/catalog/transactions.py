@@ -33,10 +33,10 @@ from waypost._protocol.native.commands import (
     Transact,
 )
 from waypost._protocol.versioned import encode_as_of
-from waypost._server.catalog.checks import drop_check, put_check
-from waypost._server.catalog.draft import Draft, Miss
-from waypost._server.catalog.instances import deregister, register
-from waypost._server.catalog.nodes import drop_node, put_node
+from waypost._server.catalog.instances.checks import drop_check, put_check
+from waypost._server.catalog.instances.nodes import drop_node, put_node
+from waypost._server.catalog.instances.registrations import deregister, register
+from waypost._server.catalog.keys.pairs import Draft, Miss
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
 from waypost.model import InstanceId, InstanceKey, Record, ServiceName

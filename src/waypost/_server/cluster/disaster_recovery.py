@@ -31,8 +31,8 @@ from waypost._consensus.storage.disk import ReadOnlyDisk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._server.catalog.failed_entry import describe_loss
-from waypost._server.catalog.renumbering import renumber, unused_revision
 from waypost._server.catalog.snapshot_format import dump
+from waypost._server.catalog.snapshots.restores import renumber, unused_revision
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.inspection import (
     Inspection,

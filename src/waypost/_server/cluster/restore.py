@@ -24,8 +24,8 @@ from waypost._consensus.storage.wal import Wal
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord
 from waypost._protocol.versioned import as_of
-from waypost._server.catalog.renumbering import renumber, unused_revision
 from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.snapshots.restores import renumber, unused_revision
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.trust import Trust
 from waypost._server.cluster.data_directory import (

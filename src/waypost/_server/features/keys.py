@@ -36,7 +36,7 @@ from waypost._protocol.native.commands import (
     ReadKey,
     Transact,
 )
-from waypost._server.catalog.permissions import may
+from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse

@@ -20,13 +20,13 @@ from waypost._protocol.native.commands import (
     Detach,
     OpenLockSession,
 )
-from waypost._server.catalog.lock_sessions import (
+from waypost._server.catalog.access.session_ids import lock_session_id_of
+from waypost._server.catalog.keys.lock_sessions import (
     LEASE_TTLS,
     lost_check,
     session_of,
     unknown_lock_session,
 )
-from waypost._server.catalog.session_ids import lock_session_id_of
 from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.operations.services import NodeRegistry

@@ -31,10 +31,9 @@ from waypost._protocol.overrides import (
     InstanceOverride,
     OverrideList,
 )
-from waypost._server.catalog.overrides import expiry_ms
-from waypost._server.catalog.permissions import may
-from waypost._server.catalog.request_permissions import may_request
-from waypost._server.catalog.service_access import may_operate
+from waypost._server.catalog.access.grants import may_operate, may_request
+from waypost._server.catalog.access.permissions import may
+from waypost._server.catalog.instances.overrides import expiry_ms
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import NO_VALUES, overridden
 from waypost._server.registry.auth.principals import (

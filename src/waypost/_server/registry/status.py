@@ -9,7 +9,7 @@ from waypost._protocol.access.identities import ANY_NAMESPACE, IMPLIED, Grants, 
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.wire import NodeStatus, SiteStatus
 from waypost._protocol.versions import Build
-from waypost._server.catalog.service_access import may_see
+from waypost._server.catalog.access.grants import may_see
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.node import Node

@@ -24,7 +24,7 @@ from waypost._protocol.native.commands import (
     ReportCheck,
 )
 from waypost._server.api.http_server.responses import BufferedResponse
-from waypost._server.catalog import nodes
+from waypost._server.catalog.instances import nodes
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost._server.features.agents import machines

@@ -16,7 +16,7 @@ from tests.unit.server.features.access.test_workload_logins import (
 )
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.native.admin_wire import Ended
-from waypost._server.catalog import trust_rules
+from waypost._server.catalog.access import trust_rules
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,7 @@ from waypost._protocol.access.identities import (
 )
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._server.app import Server
-from waypost._server.catalog import workloads
+from waypost._server.catalog.access import workloads
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.nodes import LocalServer, running_server
-from waypost._server.catalog.renumbering import unused_revision
+from waypost._server.catalog.snapshots.restores import unused_revision
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from tests.support.nodes import LocalServer
 from tests.support.secured import bearer
 from tests.unit.server.api.tokens import token_for
-from waypost._server.catalog.overrides import DRAIN_RETAINED_MS, RETAINED_MS
+from waypost._server.catalog.instances.overrides import DRAIN_RETAINED_MS, RETAINED_MS
 from waypost.model import Instance
 
 REST = "/api/v1/services/orders/instances/o-1"

@@ -26,8 +26,8 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.declarations import DeclaredJob
 from waypost._protocol.versions import V1, V2
-from waypost._server.catalog.applications import WHY_DEPARTED, has_room
 from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.configuration.applications import WHY_DEPARTED, has_room
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost.model import Instance

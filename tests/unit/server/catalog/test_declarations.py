@@ -21,7 +21,7 @@ from waypost._protocol.native.commands import (
     SetRouting,
 )
 from waypost._protocol.native.declarations import DeclaredService, EntrySource
-from waypost._server.catalog import declarations
+from waypost._server.catalog.configuration import declarations
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 

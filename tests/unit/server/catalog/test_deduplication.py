@@ -24,7 +24,7 @@ from waypost._protocol.native.commands import (
     encode_part,
 )
 from waypost._protocol.native.wire import WRITES_PER_CLIENT
-from waypost._server.catalog import bulk_outcomes
+from waypost._server.catalog import deduplication
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import EXPIRY_MS, Origins
 from waypost._server.catalog.snapshot_format import digest, dump, load
@@ -270,7 +270,7 @@ def send(catalog: Catalog, client: str, seq: int, *commands: Command) -> list[Ou
 def test_refusals_do_not_evict_those_of_another_identity(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(bulk_outcomes, "BULK_BYTES_MAX", 50_000)
+    monkeypatch.setattr(deduplication, "BULK_BYTES_MAX", 50_000)
     catalog = Catalog()
     first = send(catalog, "ann/c", 1, Deregister("orders", "i-1"))
     for number in range(500):

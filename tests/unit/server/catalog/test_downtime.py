@@ -14,10 +14,10 @@ from waypost._protocol.native.commands import (
     PutIdentity,
     PutTrustRule,
 )
+from waypost._server.catalog.access.token_expiry import EXPIRED_MAX
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.token_expiry import EXPIRED_MAX
 from waypost._server.registry.writes.cluster_time import ClusterClock
 
 HOUR = 3_600_000

@@ -19,8 +19,8 @@ from waypost._protocol.native.commands import (
     RegisterChecked,
     RevokeIdentity,
 )
-from waypost._server.catalog import host_drains
-from waypost._server.catalog.permissions import may
+from waypost._server.catalog.access.permissions import may
+from waypost._server.catalog.instances import overrides
 from waypost._server.catalog.snapshot_format import dump, load
 
 HOST = instance().host
@@ -129,7 +129,7 @@ def test_drain_ends_a_day_after_its_last_instance(feed: Feed, hours: int, health
 
 
 def test_open_registry_limits_the_drains(feed: Feed, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(host_drains, "HOSTS_MAX", 1)
+    monkeypatch.setattr(overrides, "HOSTS_MAX", 1)
 
     feed.refused(DrainHost("10.0.0.2"))
     feed.one(DRAIN)

@@ -37,8 +37,8 @@ from waypost._protocol.native.commands import (
     encode_part,
 )
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.draft import READ_BYTES_MAX, Miss
-from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX, session_of
+from waypost._server.catalog.keys.lock_sessions import LOCK_SESSIONS_MAX, session_of
+from waypost._server.catalog.keys.pairs import READ_BYTES_MAX, Miss
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.events import EVENTS_MAX

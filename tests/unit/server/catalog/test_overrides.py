@@ -24,8 +24,8 @@ from waypost._protocol.native.commands import (
     SetHealth,
     cost_of,
 )
-from waypost._server.catalog import overrides
-from waypost._server.catalog.permissions import may
+from waypost._server.catalog.access.permissions import may
+from waypost._server.catalog.instances import overrides
 from waypost._server.catalog.snapshot_format import digest, dump, load
 
 KEY = "orders", "i-1"

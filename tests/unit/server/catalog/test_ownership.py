@@ -38,7 +38,7 @@ from waypost._protocol.native.commands import (
     RevokeIdentity,
     Transact,
 )
-from waypost._server.catalog import ownership
+from waypost._server.catalog import quotas
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
@@ -288,7 +288,7 @@ def test_nodes_count_toward_the_share_of_a_subject() -> None:
 def test_tenants_share_the_limits_of_the_registry(
     limit: str, make: Callable[[str], Command], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ownership, limit, 16)
+    monkeypatch.setattr(quotas, limit, 16)
     catalog, counts = with_tenants("a@guest", "b@guest", "web"), list[int]()
     for name in ("a@guest", "b@guest", "web"):
         catalog = load(dump(catalog))

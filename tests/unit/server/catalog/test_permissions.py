@@ -83,9 +83,9 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.catalog import apply
-from waypost._server.catalog.permissions import may
-from waypost._server.catalog.request_permissions import may_request
-from waypost._server.catalog.session_ids import lock_session_id_of, session_of
+from waypost._server.catalog.access.grants import may_request
+from waypost._server.catalog.access.permissions import may
+from waypost._server.catalog.access.session_ids import lock_session_id_of, session_of
 from waypost.model import Attachment, Instance
 
 INSTANCE = Instance("orders", "o-1", "10.0.0.1", 80)

@@ -20,7 +20,7 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import RolloutState, RoutingRule
-from waypost._server.catalog.rollouts import in_state
+from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.traffic.rollouts.fleet import Fleet

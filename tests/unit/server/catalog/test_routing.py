@@ -22,8 +22,8 @@ from waypost._protocol.native.commands import (
     SetRouting,
 )
 from waypost._protocol.routing.rules import RolloutState, RoutingRule
-from waypost._server.catalog import routing
 from waypost._server.catalog.apply import apply_entry
+from waypost._server.catalog.routing import rules
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables import routing as routing_table
 from waypost._server.registry.audit.trail import AuditTrail
@@ -82,7 +82,7 @@ def test_split_cannot_displace_an_active_rollout(state: RolloutState) -> None:
 
 
 def test_open_registry_limits_the_number_of_rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(routing, "RULES_MAX", 1)
+    monkeypatch.setattr(rules, "RULES_MAX", 1)
     feed = Feed()
     feed.one(SetRouting("a", SPLIT))
 

@@ -29,7 +29,7 @@ from waypost._protocol.native.commands import (
     Transact,
     decode_batch,
 )
-from waypost._server.catalog.draft import Miss
+from waypost._server.catalog.keys.pairs import Miss
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, decode_transacted

@@ -35,7 +35,7 @@ from waypost._protocol.native.commands import (
     Transact,
 )
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.lock_sessions import session_of
+from waypost._server.catalog.keys.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost.model import HEALTHS, Instance
 

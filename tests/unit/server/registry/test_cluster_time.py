@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._protocol.native.commands import LogBatch
+from waypost._server.catalog.access.token_expiry import TIME_ENTRY_EVERY_MS
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.downtime import TIME_ENTRY_EVERY_MS
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.writes.cluster_time import ClusterClock, ClusterTime

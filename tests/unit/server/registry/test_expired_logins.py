@@ -12,7 +12,7 @@ from waypost._protocol.native.commands import (
     Register,
     RevokeIdentity,
 )
-from waypost._server.catalog import token_expiry, workloads
+from waypost._server.catalog.access import token_expiry, workloads
 from waypost._server.catalog.tables.ownership import Share
 from waypost.model import Instance
 

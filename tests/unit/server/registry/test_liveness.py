@@ -24,7 +24,7 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.apply import apply_entry
-from waypost._server.catalog.lock_sessions import session_of
+from waypost._server.catalog.keys.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
 from waypost._server.registry.sessions.leases import TrackedSessions

@@ -15,7 +15,7 @@ from typing import Final
 
 from waypost._protocol.native import wire
 from waypost._protocol.native.frames import Frame, encode_frame
-from waypost._server.catalog.denials import OperationDenied
+from waypost._server.catalog.access.permissions import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler

@@ -13,7 +13,7 @@ from functools import partial
 from waypost._protocol.native import provider_wire, wire
 from waypost._protocol.native.commands import Attach, Command, Detach, Outcome, encode_part
 from waypost._server.api.native.framed_connection import FramedConnection
-from waypost._server.catalog.session_ids import session_of
+from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.principals import Principal, origin_of

@@ -29,10 +29,9 @@ from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
-from waypost._server.catalog.denials import denied_lookup
-from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.access.grants import may_request, may_see_namespace
+from waypost._server.catalog.access.permissions import denied_lookup
 from waypost._server.catalog.rows import Records, Row
-from waypost._server.catalog.service_access import may_see_namespace
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import (

@@ -35,7 +35,7 @@ from waypost._server.api.rest.field_types import (
     Why,
     documented,
 )
-from waypost._server.catalog.incarnations import INCARNATION_MAX
+from waypost._server.catalog.instances.registrations import INCARNATION_MAX
 from waypost._server.runtime.chunking import Steps
 from waypost.errors import Invalid
 from waypost.model import (

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta
 
-from waypost._server.catalog.incarnations import INCARNATION_MAX
+from waypost._server.catalog.instances.registrations import INCARNATION_MAX
 from waypost.model._limits import (
     HOST_CHARS_MAX,
     META_PAIRS_MAX,

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, agent_session, worst
-from waypost._server.catalog.overlay import overlay
+from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost._server.indexes import discard_from
 from waypost.model import Health, InstanceId, InstanceKey, Revision, ServiceName, Silence
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.native.commands import OperatorValues, Override, Register
 from waypost._protocol.overrides import maintenance_why, weight_in
-from waypost._server.catalog.overlay import overlay
+from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost.model import InstanceKey, ServiceName, namespace_of
 
 NO_VALUES: Final = OperatorValues()

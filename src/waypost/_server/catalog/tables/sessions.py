@@ -17,8 +17,8 @@ from zlib import crc32
 
 from msgspec import Struct, structs
 
-from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.rows import Row, pack, unpack
+from waypost._server.catalog.tables.copy_on_write import Capture
 from waypost._server.catalog.tables.services import ServiceTable
 from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 

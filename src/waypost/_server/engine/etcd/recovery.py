@@ -19,8 +19,8 @@ from waypost._consensus.core.epoch import Epoch
 from waypost._protocol.native.commands import decode_batch
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry, describe_loss
-from waypost._server.catalog.renumbering import renumber, unused_revision
 from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.snapshots.restores import renumber, unused_revision
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.etcd.layout import (
     NO_MEMBER,

@@ -1,6 +1,6 @@
 """Compare, apply and export the configuration: programs, identities and trust rules.
 
-The catalog decides on the changes (``catalog/declarations.py``). This module adds the checks that
+The catalog decides on the changes (``catalog/configuration/declarations.py``). This module adds the checks that
 need the network, and writes nothing to the log if nothing would change.
 
 An *entry* is one declared service, worker, job, identity or trust rule. A *source* is a named set
@@ -43,14 +43,14 @@ from waypost._protocol.native.declarations import (
     key_text,
 )
 from waypost._protocol.routing.rollouts import HOW_TO_REPORT
-from waypost._server.catalog.declarations import (
+from waypost._server.catalog.access.grants import viewed_namespace
+from waypost._server.catalog.configuration.declarations import (
     Applicant,
     applicant_of,
     plan,
     stored_entry,
     stored_keys,
 )
-from waypost._server.catalog.service_access import viewed_namespace
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.protection import ServiceProtection

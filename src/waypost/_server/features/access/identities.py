@@ -58,8 +58,8 @@ from waypost._protocol.native.commands import (
     Secure,
     SetAccess,
 )
-from waypost._server.catalog.denials import denied
-from waypost._server.catalog.service_access import viewed_namespace
+from waypost._server.catalog.access.grants import viewed_namespace
+from waypost._server.catalog.access.permissions import denied
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.audit_excerpt import excerpt
 from waypost._server.features.access.in_use import InUseCheck, Loss

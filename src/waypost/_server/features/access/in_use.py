@@ -56,11 +56,11 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.declarations import EntryChange
 from waypost._protocol.native.wire import encode
+from waypost._server.catalog.access.grants import may_request
+from waypost._server.catalog.access.permissions import may
+from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.catalog.apply import COMMANDS
 from waypost._server.catalog.history import Author
-from waypost._server.catalog.permissions import may
-from waypost._server.catalog.request_permissions import may_request
-from waypost._server.catalog.session_ids import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
 from waypost._server.registry.auth import needs

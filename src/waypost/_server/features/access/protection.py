@@ -36,8 +36,8 @@ from waypost._protocol.access.mutual_tls import (
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import SetMutualTls
 from waypost._protocol.versions import V2
-from waypost._server.catalog.enforcement import ENFORCED_MAX
-from waypost._server.catalog.service_access import may_inspect
+from waypost._server.catalog.access.grants import may_inspect
+from waypost._server.catalog.routing.rules import ENFORCED_MAX
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import calls_of
 from waypost._server.features.access.inbound_reports import (

@@ -19,7 +19,7 @@ from waypost._protocol.access.holder_certificates import holder_key, holder_name
 from waypost._protocol.access.identities import Grants, Identity, may_register
 from waypost._protocol.access.mutual_tls import Signed, SignRequest
 from waypost._protocol.versions import V2
-from waypost._server.catalog.denials import denied
+from waypost._server.catalog.access.permissions import denied
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.node import Node
 from waypost.errors import Rejected, Unavailable

@@ -32,7 +32,11 @@ from waypost._protocol.access.trust_rules import TrustRule, grants_for, rule_nam
 from waypost._protocol.native.commands import EndLogin, LogIn
 from waypost._protocol.native.wire import LoginToken, encode
 from waypost._protocol.problems import NodeProblem
-from waypost._server.catalog.workloads import identity_shortage, login_shortage, token_shortage
+from waypost._server.catalog.access.workloads import (
+    identity_shortage,
+    login_shortage,
+    token_shortage,
+)
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, identity_name

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import CheckState, CheckStatus, alias_target, worst
-from waypost._server.catalog.leases import has_silent_session
+from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.features.checks.roster import RosterEntry

@@ -34,7 +34,7 @@ from waypost._protocol.native.commands import (
     PutNode,
     ReportCheck,
 )
-from waypost._server.catalog.confirmations import confirmed_by
+from waypost._server.catalog.instances.checks import confirmed_by
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

@@ -25,7 +25,7 @@ import msgspec
 from waypost._probes.probe import Probes
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName
-from waypost._server.catalog.leases import has_silent_session
+from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.features.checks.assignment import (
     Members,
     at_host,

@@ -25,7 +25,7 @@ from typing import Final
 
 from waypost._protocol.health_checks import is_agent_session
 from waypost._protocol.native.commands import Sweep
-from waypost._server.catalog.leases import has_silent_session
+from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node

@@ -31,8 +31,8 @@ from typing import Final, NamedTuple
 
 from waypost._protocol.native.applications import Confirmation, instance_id_of
 from waypost._protocol.native.standing import FailedStart
+from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.catalog.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.diagnostics.explanations import located

@@ -19,8 +19,8 @@ import msgspec
 
 from waypost._protocol.access.credentials import ANYONE
 from waypost._protocol.native.diagnostics import MissingCause
-from waypost._server.catalog.applications import is_paused
-from waypost._server.catalog.crashes import CRASH_MS
+from waypost._server.catalog.configuration.applications import is_paused
+from waypost._server.catalog.instances.crashes import CRASH_MS
 from waypost._server.catalog.state import Crash
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node

@@ -30,8 +30,7 @@ from waypost._protocol.native.diagnostics import (
 from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.routing.rules import Split, split_of
-from waypost._server.catalog.request_permissions import may_request
-from waypost._server.catalog.service_access import viewed_namespace
+from waypost._server.catalog.access.grants import may_request, viewed_namespace
 from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.dependencies import Dependencies

@@ -52,9 +52,8 @@ from waypost._protocol.native.placements import (
     ReplicaState,
 )
 from waypost._protocol.problems import NodeProblem
-from waypost._server.catalog.applications import Replica, replicas_of
-from waypost._server.catalog.deploys import is_deploying
-from waypost._server.catalog.runs import split_runs
+from waypost._server.catalog.configuration.applications import Replica, is_deploying, replicas_of
+from waypost._server.catalog.configuration.runs import split_runs
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.diagnostics.crashes import Losses, worker_loops

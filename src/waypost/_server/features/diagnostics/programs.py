@@ -29,8 +29,8 @@ from waypost._protocol.native.programs import (
     ProgramState,
 )
 from waypost._protocol.problems import NodeProblem, Severity
-from waypost._server.catalog.applications import is_paused
-from waypost._server.catalog.runs import CRASH_GAP_MS, split_runs
+from waypost._server.catalog.configuration.applications import is_paused
+from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.diagnostics.crashes import LOOP_CRASHES, clock_text, worker_loops

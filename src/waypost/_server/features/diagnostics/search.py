@@ -12,7 +12,7 @@ import msgspec
 from waypost._protocol.access.key_names import short_key
 from waypost._protocol.native.commands import ReadKey
 from waypost._protocol.native.search import FoundInstance, FoundKey, FoundService, SearchResults
-from waypost._server.catalog.permissions import may
+from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.diagnostics.service_list import ServiceList

@@ -21,7 +21,7 @@ from waypost._protocol.native.diagnostics import (
 )
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.problems import NodeProblem
-from waypost._server.catalog.service_access import may_inspect
+from waypost._server.catalog.access.grants import may_inspect
 from waypost._server.features.diagnostics.placements import namespaces_of
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

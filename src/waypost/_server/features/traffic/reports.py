@@ -33,8 +33,8 @@ from waypost._protocol.reports.traffic import (
     TrafficReport,
     TrafficSource,
 )
-from waypost._server.catalog.denials import denied
-from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.access.grants import may_request
+from waypost._server.catalog.access.permissions import denied
 from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth

@@ -40,10 +40,14 @@ from waypost._protocol.native.commands import (
     Refused,
     encode_part,
 )
-from waypost._server.catalog.denials import NEEDS_TOKEN, denied, denied_command
-from waypost._server.catalog.permissions import may, permission_cache_key
-from waypost._server.catalog.request_permissions import may_request
-from waypost._server.catalog.service_access import may_inspect, sees_one_namespace
+from waypost._server.catalog.access.grants import may_inspect, may_request, sees_one_namespace
+from waypost._server.catalog.access.permissions import (
+    NEEDS_TOKEN,
+    denied,
+    denied_command,
+    may,
+    permission_cache_key,
+)
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.generated_ids import is_generated
 from waypost._protocol.native.commands import Register, RegisterChecked
-from waypost._server.catalog.incarnations import REQUESTED_MAX, superseded
+from waypost._server.catalog.instances.registrations import REQUESTED_MAX, superseded
 from waypost._server.catalog.rows import has_address_of, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.reads.catalog_reader import CatalogReader

@@ -18,7 +18,7 @@ import msgspec
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Attach, Command, Register, RegisterChecked
-from waypost._server.catalog.leases import has_silent_session
+from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.rows import has_address_of
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX
 from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, require

@@ -24,8 +24,7 @@ from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Command, Deregister, Detach, SetHealth
 from waypost._protocol.native.provider_wire import Drained, Outcomes
 from waypost._protocol.native.wire import Holding, NodeStatus
-from waypost._server.catalog.request_permissions import may_request
-from waypost._server.catalog.service_access import may_inspect
+from waypost._server.catalog.access.grants import may_inspect, may_request
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, effective_identity

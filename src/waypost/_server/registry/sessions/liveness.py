@@ -26,7 +26,7 @@ from waypost._protocol.native.commands import (
     encode_part,
 )
 from waypost._server.catalog.eviction import HOLD_MS
-from waypost._server.catalog.leases import report_of_silence
+from waypost._server.catalog.instances.sessions import report_of_silence
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import TrackedSessions

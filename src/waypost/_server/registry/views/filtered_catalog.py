@@ -30,11 +30,9 @@ from waypost._protocol.native.commands import (
     FireEvent,
 )
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.catalog.denials import denied_lookup
-from waypost._server.catalog.permissions import may
-from waypost._server.catalog.request_permissions import may_request
+from waypost._server.catalog.access.grants import may_request, may_see_namespace, may_view
+from waypost._server.catalog.access.permissions import denied_lookup, may
 from waypost._server.catalog.rows import Row
-from waypost._server.catalog.service_access import may_see_namespace, may_view
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.registry.auth.needs import LIST, RESOLVE, Needs
 from waypost._server.registry.reads.catalog_reader import (

@@ -22,8 +22,7 @@ from waypost._protocol.native.commands import (
     CloseLockSession,
     ReadKey,
 )
-from waypost._server.catalog.denials import denied
-from waypost._server.catalog.permissions import may
+from waypost._server.catalog.access.permissions import denied, may
 from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession

@@ -15,7 +15,7 @@ Session leases do not use cluster time, so an outage does not expire them.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from waypost._server.catalog.downtime import JUMP_MS, TIME_ENTRY_EVERY_MS
+from waypost._server.catalog.access.token_expiry import JUMP_MS, TIME_ENTRY_EVERY_MS
 from waypost._server.catalog.state import Catalog
 
 _REPEAT_AFTER_MS: Final = JUMP_MS

@@ -40,8 +40,8 @@ from waypost._protocol.native.commands import (
     Refused,
     Register,
 )
-from waypost._server.catalog import token_expiry, trust_rules, workloads
-from waypost._server.catalog.session_ids import session_of
+from waypost._server.catalog.access import token_expiry, trust_rules, workloads
+from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.features.access import issuer_keys, workload_logins
 from waypost._server.features.access.signature_checks import SignatureChecks

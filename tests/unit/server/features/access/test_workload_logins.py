@@ -59,7 +59,7 @@ from waypost._protocol.native.commands import (
     PutTrustRule,
 )
 from waypost._server.app import Server
-from waypost._server.catalog import workloads
+from waypost._server.catalog.access import workloads
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable

@@ -18,7 +18,7 @@ from tests.virtual.deployment import advance
 from waypost._protocol.native.applications import Confirmation
 from waypost._protocol.native.commands import Deregister
 from waypost._protocol.native.standing import FailedStart, StandingRequest
-from waypost._server.catalog.runs import CRASH_GAP_MS
+from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 

@@ -34,7 +34,7 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.declarations import DeclaredService, DeclaredWorker
 from waypost._protocol.native.placements import PlacementHealth, ReplicaGroup
 from waypost._protocol.problems import NodeProblem
-from waypost._server.catalog.deploys import DEPLOY_SILENCE_MS
+from waypost._server.catalog.configuration.applications import DEPLOY_SILENCE_MS
 from waypost._server.registry.node import Node
 from waypost.errors import Denied
 from waypost.model import Health

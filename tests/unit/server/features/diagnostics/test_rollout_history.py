@@ -19,7 +19,7 @@ from waypost._protocol.native.commands import ActFor, PutIdentity, Refused, SetA
 from waypost._protocol.native.diagnostics import PastChanges
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule, validate_rule
-from waypost._server.catalog.rollouts import in_state
+from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.diagnostics.history import with_rules
 from waypost.errors import Invalid

@@ -19,7 +19,7 @@ from waypost._protocol.native.commands import (
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.catalog.runs import CRASH_GAP_MS
+from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 from waypost._server.features.diagnostics.crashes import LOST_MS
 from waypost.model import Instance
 

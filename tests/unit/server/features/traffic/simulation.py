@@ -27,7 +27,7 @@ from waypost._protocol.reports.traffic import (
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutStatus
 from waypost._protocol.routing.rules import Rollout, RolloutState, RoutingRule
-from waypost._server.catalog.rollouts import begun, in_state, started
+from waypost._server.catalog.routing.rollouts import begun, in_state, started
 from waypost._server.features.traffic.rollouts.decisions import current_status, decide
 from waypost._server.features.traffic.rollouts.explanations import status_of
 from waypost._server.features.traffic.rollouts.fleet import Fleet

@@ -1,4 +1,4 @@
-"""Rollouts, which judge a canary. ``catalog/rollouts.py`` decides which version is one.
+"""Rollouts, which judge a canary. ``catalog/routing/rollouts.py`` decides which version is one.
 
 ``operations`` handles an operator's requests, and ``controller`` connects the other modules to a
 node. ``external_checks`` and ``notifications`` call the webhooks. The rest performs no I/O:

@@ -21,7 +21,7 @@ from waypost._protocol.native.commands import SetRouting
 from waypost._protocol.reports.traffic import InstanceCounts, TrafficSource
 from waypost._protocol.routing.rollouts import RolloutStatus
 from waypost._protocol.routing.rules import Rollout, RoutingRule
-from waypost._server.catalog.permissions import may
+from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.ownership import ROUTING

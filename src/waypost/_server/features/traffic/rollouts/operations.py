@@ -27,8 +27,8 @@ from waypost._protocol.routing.rollouts import (
     RolloutStatus,
 )
 from waypost._protocol.routing.rules import RoutingRule, validate_names, validate_rule
-from waypost._server.catalog import rollouts as transitions
-from waypost._server.catalog.rollouts import Running
+from waypost._server.catalog.routing import rollouts as transitions
+from waypost._server.catalog.routing.rollouts import Running
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.routing import RoutingOperations, take_listed
 from waypost._server.features.webhooks import Webhooks

@@ -1,0 +1,106 @@
+"""Mark the catalog's instances and rollouts as uncertain after a restore has lost writes.
+
+A restored catalog may list instances that have stopped since the backup. Each usable instance is
+therefore marked as *unconfirmed*, a kind of suspect (see ``routing.unconfirmed``), until it shows
+that it is still running. These events confirm an instance:
+
+- A registration confirms any instance.
+- A renewal confirms an instance with a lease. Attaching a connection's session does not, because
+  its process may have deregistered the instance since the backup.
+- A check result confirms an instance without a session (see ``confirmations``).
+
+An instance with neither a session nor a suitable check would stay unconfirmed, so it is marked only
+if it is already suspect. Running rollouts are paused, because they may have ended since the backup.
+
+Move a restored catalog past every revision that clients may have seen.
+
+A backup cannot tell how far the lost log went, or how often the backup was restored before. The
+clock can: it counts faster than a log grows, so its count is above the revisions of every earlier
+history. The command that restores does this once, and all nodes start from the resulting snapshot.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.native.commands import MarkRestored, Outcome, SetRouting
+from waypost._server.catalog.instances.checks import SIGNS_OF_LIFE, set_silence
+from waypost._server.catalog.routing.rollouts import in_state
+from waypost._server.catalog.routing.rules import set_routing
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.services import key_of
+from waypost.model import TTL_MS_DEFAULT, Record, Revision, Silence, is_resolvable
+
+_START_S: Final = 1_767_225_600
+"""The Unix time at which the count starts, which is the beginning of 2026."""
+_REVISIONS_PER_S: Final = 100_000
+"""More entries than a log can commit in a second.
+
+Revisions stay below 10**14 until 2057, so that Lua prints them exactly, and below Consul's timed
+indexes (2**50) for over 300 years.
+"""
+_FALLBACK_GAP: Final = 1 << 30
+"""The number of revisions to skip if the clock is behind the catalog, and therefore of no use."""
+
+WHY_PAUSED: Final = (
+    "The registry was restored, so this rollout may already have ended. Resume it or abort it."
+)
+
+
+def unused_revision(last: Revision, now_s: float) -> Revision:
+    """Return a revision above ``last`` that no log has reached by the Unix time ``now_s``."""
+    by_clock = int((now_s - _START_S) * _REVISIONS_PER_S)
+    return by_clock if by_clock > last else last + _FALLBACK_GAP
+
+
+def renumber(catalog: Catalog, revision: Revision) -> None:
+    """Move the catalog to ``revision``, as if everything that clients wait for had changed there.
+
+    A client with an earlier revision may have seen writes that were lost, so it must read again.
+    """
+    assert revision > catalog.revision, (revision, catalog.revision)
+    catalog.revision = revision
+    catalog.history.skip_to(revision)
+    for service in catalog.services.by_name.values():
+        service.revision = revision
+    catalog.checks.revision = revision
+    catalog.nodes.revision = revision
+    catalog.lock_sessions.revision = revision
+
+    keys = catalog.keys
+    for pair in list(keys.under("")):
+        # A lock index is a fencing token, so it must also exceed those of the lost locks.
+        lock_index = revision if pair.lock_index else 0
+        keys.put(replace(pair, revision=revision, lock_index=lock_index))
+    keys.revision = revision
+
+
+def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
+    """Mark the instances and pause the rollouts, and return the number of marked instances."""
+    if catalog.restored_as == command.cluster:  # This restore has already been applied.
+        return 0
+
+    catalog.restored_as = command.cluster
+    catalog.restored_ms = catalog.now_ms
+
+    count = 0
+    for name in catalog.service_names():
+        service = catalog.services.by_name[name]
+        for record in service.values():
+            if is_resolvable(record) and (record.suspect or _can_be_confirmed(catalog, record)):
+                session = catalog.sessions.find(record.session)
+                lease_ms = TTL_MS_DEFAULT if session is None else session.ttl_ms
+                set_silence(catalog, record, Silence("restore", catalog.now_ms, lease_ms))
+                count += 1
+
+    for name, rule in sorted(catalog.routing_rules.items()):
+        if rule.rollout is not None and rule.rollout.state == "running":
+            paused = in_state(rule, "paused", WHY_PAUSED, catalog.now_ms)
+            set_routing(catalog, SetRouting(name, paused, rule.revision))
+    return count
+
+
+def _can_be_confirmed(catalog: Catalog, record: Record) -> bool:
+    """Return True if an instance has a session, or a check that shows whether it is running."""
+    states = catalog.checks.own(key_of(record)) + catalog.checks.of_node(record.instance.node)
+    return bool(record.session) or any(state.check.kind in SIGNS_OF_LIFE for state in states)
