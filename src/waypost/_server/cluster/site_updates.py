@@ -22,7 +22,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._client.consumer.live_view import HOLD_S
+from waypost._client.consumer.view import HOLD_S
 from waypost._protocol.native import wire
 from waypost._protocol.routing.rules import RoutingRule, validate_rule
 from waypost._protocol.routing.unconfirmed import HOLD_MAX_S, is_awaited
