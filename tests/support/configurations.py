@@ -4,8 +4,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import validate_grants
+from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.native.commands import Apply

@@ -12,8 +12,7 @@ from msgspec.structs import replace
 from waypost._application.files import Configuration, Written
 from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram
-from waypost._protocol.access.identities import ANY_NAMESPACE, Grants
-from waypost._protocol.access.identity_validation import validate_identity
+from waypost._protocol.access.identities import ANY_NAMESPACE, Grants, validate_identity
 from waypost._protocol.native.applications import source_in
 from waypost._protocol.native.declarations import NAMED_KINDS, DeclaredService, EntryKey
 from waypost.errors import Invalid

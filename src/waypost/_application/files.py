@@ -33,8 +33,7 @@ from waypost._application.table_errors import (
 from waypost._application.tables import TABLES, WORKER_AND_JOB_TABLES, RunTable, ServiceTable, Stage
 from waypost._application.toml_parser import parse_toml
 from waypost._application.variables import Environment
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import validate_grants
+from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.native.configuration import validate_entry, validate_source
 from waypost._protocol.native.declarations import NAMED_KINDS, Entry, EntryKey, EntryKind, key_text
 from waypost._user_files import UnusableFile, read_user_file

@@ -28,8 +28,7 @@ from waypost._application.tables import (
 )
 from waypost._application.upstreams import refuse_leaving_namespace, services_of_upstreams
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import refuse_lists, validate_identity
+from waypost._protocol.access.identities import Grants, refuse_lists, validate_identity
 from waypost._protocol.native.applications import identity_of
 from waypost.errors import Invalid
 from waypost.model import qualified, validate_service

@@ -26,8 +26,7 @@ from waypost._application.tables import (
     WorkerTable,
     values_of,
 )
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import validate_grants
+from waypost._protocol.access.identities import Grants, validate_grants
 from waypost._protocol.native.declarations import key_text
 from waypost.errors import Invalid, did_you_mean
 

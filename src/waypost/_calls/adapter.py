@@ -20,9 +20,9 @@ from waypost._calls.request import CallRequest, HeaderItems, KeyFunction, key_in
 from waypost._calls.settings import EffectiveSettings
 from waypost._client.consumer.service import caller_key
 from waypost._protocol.calls.call_settings import CALLER_KEY
-from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.routes import GRPC
 from waypost._protocol.reports.statuses import CONNECT, RESET, TIMEOUT
+from waypost._protocol.reports.tally import PagePart
 
 TIMER_ACCURACY: Final = 0.95
 """The part of a timeout after which a library may report it. Some timers fire slightly early."""

@@ -67,8 +67,8 @@ from waypost._client.consumer.service import StartedCall
 from waypost._net.host_port import join_host_port
 from waypost._os.safe_logging import report_fault
 from waypost._protocol.access.mutual_tls import CHECK_CLOCKS, has_mutual_tls
+from waypost._protocol.calls.call_settings import IDEMPOTENT_METHODS
 from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER, target_of
-from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.reports.statuses import CANCELED, FAILURES, status_of_http
 from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance

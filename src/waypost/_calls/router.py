@@ -39,9 +39,8 @@ from waypost._client.consumer.service import LiveService
 from waypost._client.settings.options import connect_options
 from waypost._client.settings.variables import NAMESPACE_VARIABLE
 from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._os.client_thread import client_loop_of
+from waypost._os.client_thread import ForkSafeClient, client_loop_of
 from waypost._os.concealed import conceal
-from waypost._os.fork_safe import ForkSafeClient
 from waypost._os.forks import after_fork
 from waypost._os.threads import OsLock
 from waypost._protocol.calls.call_settings import (

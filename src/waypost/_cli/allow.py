@@ -36,8 +36,14 @@ from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import connection_text, parse_connection_string
 from waypost._protocol.access.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
-from waypost._protocol.access.identities import Grants, grants_text, sha256_of, token_of
-from waypost._protocol.access.identity_validation import find_list, validate_identity_name
+from waypost._protocol.access.identities import (
+    Grants,
+    find_list,
+    grants_text,
+    sha256_of,
+    token_of,
+    validate_identity_name,
+)
 from waypost._protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost._user_files import read_user_file
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError

@@ -9,9 +9,8 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import NAMESPACE_SOURCES, client_command, shown_server
 from waypost._client.registry import core_of
-from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._protocol.access.connection_string import is_static, parse_connection_string
 from waypost._protocol.access.identities import OPERATOR, Whoami, grants_text
-from waypost._protocol.access.static_instances import is_static
 from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.wire import Inspect
 from waypost.errors import Unavailable

@@ -25,9 +25,8 @@ from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
 from waypost._client.settings.options import ConnectOptions
-from waypost._os.client_thread import OnClientLoop, client_loop_of
+from waypost._os.client_thread import ForkSafeClient, OnClientLoop, client_loop_of
 from waypost._os.crashes import crash_of
-from waypost._os.fork_safe import ForkSafeClient
 from waypost._protocol.calls.call_settings import PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent

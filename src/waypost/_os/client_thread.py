@@ -6,15 +6,19 @@ blocking and asyncio callers submit their work to this loop.
 The thread runs while any client is open, and clients that are still open at exit are closed
 automatically. The thread does not survive a fork. In the child, inherited clients raise
 ``Unavailable``, and opening a new client starts a new thread.
+
+Opens a client on first use, and again in each forked child.
 """
 
 import asyncio
 import atexit
+import threading
+from _thread import LockType
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import wraps
 from time import monotonic
-from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar
 
 from waypost._os.forks import after_fork, pause_during_forks
 from waypost._os.safe_logging import log
@@ -26,7 +30,7 @@ from waypost._os.threads import (
     start_thread,
     unpatched,
 )
-from waypost.errors import Invalid, Unavailable
+from waypost.errors import Invalid, Unavailable, WaypostError
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -311,3 +315,68 @@ def has_closed(client: Client) -> None:
     if isinstance(thread, ClientThread) and client in thread.clients:
         thread.clients.discard(client)
         _threads.leave(thread)
+
+
+class ForkSafeClient(Generic[_C]):
+    """A holder that lazily opens one client per process.
+
+    A forked child cannot use its parent's client, so the child gets a new client on first use.
+    """
+
+    def __init__(self, open_client: Callable[[], _C]) -> None:
+        self._open_client = open_client
+        self._locks: dict[bool, LockType] = {}
+        """The lock for a process that gevent has patched (True), and for any other (False)."""
+        self._client: _C | None = None
+        self._is_closed = False
+        _open_holders.add(self)
+
+    @property
+    def _lock(self) -> LockType:
+        """The lock that guards the client, which is a new one after gevent has patched.
+
+        Opening a client yields to other greenlets, so a lock from before the patch would block all
+        of them.
+        """
+        is_patched = has_greenlets()
+        lock = self._locks.get(is_patched)
+        if lock is None:
+            # If two threads get here together, ``setdefault`` gives both the same lock.
+            lock = self._locks.setdefault(is_patched, threading.Lock())
+        return lock
+
+    def close(self) -> None:
+        """Close the client of this process, if one was opened."""
+        _open_holders.discard(self)
+        with self._lock:
+            client = self._client
+            self._client = None
+            self._is_closed = True
+        if client is not None:
+            with suppress(WaypostError):
+                client_loop_of(client).wait(client.close())
+
+    def get(self) -> _C:
+        """Return the client of this process, opening it on first use."""
+        with self._lock:
+            if self._is_closed:
+                raise Unavailable(CLOSED)
+            if self._client is None:
+                self._client = self._open_client()
+            return self._client
+
+    def abandon_in_child(self) -> None:
+        """Discard the inherited client after a fork, so that the child opens a new client."""
+        self._locks = {}  # Another thread may have held the lock during the fork.
+        self._client = None
+
+
+_open_holders: set[ForkSafeClient[Any]] = set()
+
+
+def _abandon_all() -> None:
+    for holder in list(_open_holders):
+        holder.abandon_in_child()
+
+
+after_fork(_abandon_all)

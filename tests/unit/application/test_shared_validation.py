@@ -6,10 +6,8 @@ import pytest
 
 from waypost._application.files import read_configuration, read_program
 from waypost._application.options import for_program_in_file, with_keys
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import validate_identity
-from waypost._protocol.access.trust_rule_validation import validate_trust_rule
-from waypost._protocol.access.trust_rules import TrustRule, grants_for
+from waypost._protocol.access.identities import Grants, validate_identity
+from waypost._protocol.access.trust_rules import TrustRule, grants_for, validate_trust_rule
 from waypost.errors import Invalid
 from waypost.model import validate_host
 

@@ -9,8 +9,7 @@ from tests.support.secured import administer, allow, connection_string_for
 from waypost._client.admin import read_audit, read_whoami, request_access
 from waypost._client.machine_tokens import deploy_rights, obtain_token, renewed
 from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.access.trust_rule_validation import validate_trust_rule
-from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.access.trust_rules import TrustRule, validate_trust_rule
 from waypost._protocol.native.admin_wire import AccessOperation, AccessRequest
 from waypost.errors import Denied, Invalid, Unauthenticated
 

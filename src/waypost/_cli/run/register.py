@@ -10,8 +10,7 @@ from waypost._cli.options import address_option, is_given, json_option, namespac
 from waypost._cli.run_options import program_options, validated_flags
 from waypost._lifecycle.settings import InstanceSettings, given, read_variables
 from waypost._os.concealed import conceal, reveal
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.static_instances import is_static
+from waypost._protocol.access.connection_string import is_static, parse_connection_string
 
 
 @click.command()

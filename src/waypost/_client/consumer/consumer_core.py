@@ -31,7 +31,7 @@ from waypost._client.settings.options import ConnectOptions
 from waypost._client.settings.variables import ZONE_VARIABLE
 from waypost._os.client_thread import ClientLoop, has_closed, on_client_loop, open_client
 from waypost._os.rng import random
-from waypost._protocol.access.static_instances import parse_static
+from waypost._protocol.access.connection_string import parse_static
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 from waypost.errors import Unavailable
 from waypost.model import ServiceName, validate_service

@@ -32,9 +32,8 @@ from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
 from waypost._os.threads import OsLock
 from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY, PolicyName
-from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
-from waypost._protocol.reports.tally import CallResult
+from waypost._protocol.reports.tally import CallResult, PagePart
 from waypost._protocol.reports.traffic import PATIENCE_S
 from waypost._protocol.routing.offers import serving
 from waypost._protocol.routing.queries import matching, select

@@ -66,10 +66,9 @@ from waypost._protocol.reports.attempt_keys import (
     bucket_for,
     long_poll_status,
 )
-from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.routes import route_of
 from waypost._protocol.reports.statuses import CANCELED
-from waypost._protocol.reports.tally import CallResult, Tally, is_early
+from waypost._protocol.reports.tally import CallResult, PagePart, Tally, is_early
 from waypost._protocol.reports.traffic import (
     OVERDUE_S,
     REPORT_S,

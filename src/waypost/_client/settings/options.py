@@ -21,8 +21,12 @@ from waypost._os.cache_files import directory_default
 from waypost._os.concealed import clearing_locals, conceal, reveal
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.access.addresses import ADDRESS_DEFAULT, Address
-from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.access.static_instances import is_static, parse_static
+from waypost._protocol.access.connection_string import (
+    ConnectionString,
+    is_static,
+    parse_connection_string,
+    parse_static,
+)
 from waypost.errors import Invalid
 from waypost.model import Instance, qualified
 

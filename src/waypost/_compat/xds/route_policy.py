@@ -11,8 +11,12 @@ from typing import Final, NamedTuple
 
 from waypost._compat.xds.names import GRPC, HTTP1, HTTP2, Variant
 from waypost._compat.xds.schema import Message, duration, pack
-from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_MAX_ATTEMPTS, CallSettings
-from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
+from waypost._protocol.calls.call_settings import (
+    CALLER_KEY,
+    DEFAULT_MAX_ATTEMPTS,
+    IDEMPOTENT_METHODS,
+    CallSettings,
+)
 
 _PICKS_PER_RETRY: Final = 20
 """How often a retry picks again to find another instance, which may have only a small share."""

@@ -11,8 +11,7 @@ from waypost._deploy.planning.context import DeployContext
 from waypost._deploy.planning.schedule import Failed, Waiting
 from waypost._deploy.planning.step import Step
 from waypost._protocol.native.diagnostics import RecentCalls, VersionCalls
-from waypost._protocol.reports.levels import FAILURES_MIN, SAMPLE_MIN
-from waypost._protocol.reports.traffic import REPORT_S
+from waypost._protocol.reports.traffic import FAILURES_MIN, REPORT_S, SAMPLE_MIN
 
 WATCH_S: Final = 10.0
 """The longest wait for a version's calls, in which every caller reports at least once."""

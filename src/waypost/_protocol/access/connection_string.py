@@ -11,10 +11,16 @@ The following forms are accepted:
 If the string has a fingerprint, the client uses TLS and connects only to nodes of that registry.
 Without one, it sends its token only to loopback.
 Tokens are secret, so they never appear in a repr or an error message.
+
+Parse a ``static:`` address, which lists instances instead of naming a registry.
+
+An example is ``static:orders=127.0.0.1:8001,127.0.0.1:8002,billing=127.0.0.1:8003``. A client with
+such an address never connects to a registry. It serves the listed instances from its cache.
+``$WAYPOST_OVERRIDE`` has the same syntax, and leaves the other services to the registry.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -24,9 +30,11 @@ from waypost._connection_files import read_connection_file
 from waypost._os.concealed import clearing_locals, conceal, reveal
 from waypost._protocol.access.addresses import Address, parse_addresses
 from waypost._protocol.access.credentials import is_random, validate_token, without_misplaced_secret
-from waypost._protocol.access.static_instances import is_static
 from waypost.errors import Invalid, Unavailable, redacted
-from waypost.model import validate_namespace
+from waypost.model import Instance, validate_instance, validate_namespace
+
+STATIC: Final = "static:"
+_ITEM: Final = re.compile(r"(?:(?P<service>[^=]+)=)?(?P<address>[^=/]+:\d+)")
 
 _SCHEME: Final = "waypost://"
 _JWT: Final = "jwt:"
@@ -40,6 +48,45 @@ _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
 """The part of a generated secret that follows its prefix, such as ``wpt_``."""
 _WITH_NAMESPACE: Final = re.compile(r"(?P<addresses>.*[^/])/(?P<namespace>[\w-]{1,63})")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
+
+
+def is_static(text: str) -> bool:
+    """Return True if the address is a static list of instances.
+
+    ``static:8300`` is not such a list. It refers to a registry on a host named "static".
+    """
+    return text == STATIC or (text.startswith(STATIC) and "=" in text)
+
+
+def parse_static(text: str, qualify: Callable[[str], str]) -> tuple[Instance, ...]:
+    """Parse a static list, with or without its prefix. ``qualify`` returns a service's full name.
+
+    An address without a service name belongs to the preceding service.
+    """
+    if "@" in text or "#" in text:
+        raise Invalid(
+            "The address mixes a 'static:' list with a connection string. Use only one of them.",
+            field="address",
+        )
+
+    instances: list[Instance] = []
+    service = ""
+    for item in re.findall(r"[^,;\s]+", text.removeprefix(STATIC)):
+        match = _ITEM.fullmatch(item)
+        if match and match["service"]:
+            service = match["service"]
+        if match is None or not service:
+            raise Invalid(
+                f"The static address {item[:80]!r} does not have the form NAME=HOST:PORT. Use a "
+                "list such as 'static:orders=127.0.0.1:8001,billing=127.0.0.1:8002'.",
+                field="address",
+            )
+
+        (address,) = parse_addresses(match["address"])
+        name = qualify(service)
+        instance = Instance(name, f"static-{len(instances) + 1}", address.host, address.port)
+        instances.append(validate_instance(instance))
+    return tuple(instances)
 
 
 class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -1,6 +1,8 @@
 """The settings that a service gives to all of its callers.
 
 Sources: gRPC's service config (gRFC A2 and A6), and Consul's service defaults.
+
+The HTTP methods that may be repeated, for the Python client and for the routes of proxies.
 """
 
 import re
@@ -9,6 +11,10 @@ from typing import Final, Literal
 import msgspec
 
 from waypost.errors import Invalid
+
+SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE"))
+IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}
+"""The idempotent HTTP methods, as defined in RFC 9110, section 9.2.2."""
 
 PolicyName = Literal["affinity", "least_response_time", "random", "round_robin", "weighted"]
 """The name of a load-balancing policy."""

@@ -10,10 +10,8 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.identity_validation import list_error, validate_identity
-from waypost._protocol.access.trust_rule_validation import validate_trust_rule
-from waypost._protocol.access.trust_rules import TrustRule
+from waypost._protocol.access.identities import Grants, list_error, validate_identity
+from waypost._protocol.access.trust_rules import TrustRule, validate_trust_rule
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, validate_call_settings
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.native.commands import Apply

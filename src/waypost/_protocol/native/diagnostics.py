@@ -10,8 +10,7 @@ from waypost._protocol.json_views import InstanceView
 from waypost._protocol.native.declarations import DeclaredService
 from waypost._protocol.native.wire import NodeStatus
 from waypost._protocol.problems import NodeProblem
-from waypost._protocol.reports.levels import Level
-from waypost._protocol.reports.traffic import TrafficSource
+from waypost._protocol.reports.traffic import Level, TrafficSource
 from waypost._protocol.routing.rollouts import VersionShare
 from waypost._protocol.routing.rules import RoutingRule, Split, SplitEvent
 from waypost.model import ChangeKind, Health, InstanceId, Record, Revision

@@ -17,16 +17,33 @@ A *stream* is an attempt whose body can stay open for long. Its age decides how 
 
 Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
 ``counter_lock``, which is reentrant.
+
+Sum up the counts of a ``Tally`` into the rows of a traffic report.
+
+A row covers one version of one instance. Attempts whose status has a prefix, such as
+``LONG_POLL``, get a separate row for each prefix. See ``attempt_keys``.
+
+Take back attempts that were counted as successes, but have failed since.
+
+For example, an open stream counts as a success after a few seconds, and may then break. The report
+with that success may already have been sent, and cannot be corrected. One of the same instance's
+next successes is therefore omitted instead, which makes the totals right again.
+
+Decide whether a web page has failed to load, from the statuses of the requests that it makes.
+
+A *page load* is one visit of a page, and its *parts* are the further requests that the page makes.
+A page can be broken although its own request has succeeded, for example if a script is missing.
 """
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from waypost._os.counter_lock import counter_lock
 from waypost._protocol.reports.attempt_keys import (
     FAILED,
     LONG_POLL,
+    OVERDUE,
     PAGE_FAILURE,
     PAGE_PART,
     RETRACTED,
@@ -35,26 +52,200 @@ from waypost._protocol.reports.attempt_keys import (
     RouteKey,
     Target,
     bucket_for,
+    split_status,
 )
-from waypost._protocol.reports.page_loads import FailedPages, PagePart, fault_of
-from waypost._protocol.reports.report_rows import build_rows
-from waypost._protocol.reports.retractions import Retractions
 from waypost._protocol.reports.routes import RouteCounts
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, REDIRECT, REDIRECT_LOOP
+from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, REDIRECT, REDIRECT_LOOP
 from waypost._protocol.reports.traffic import (
     ROWS_PER_REPORT_MAX,
     SERVED_S,
     STREAM_S,
     CallCounts,
+    Counts,
+    InstanceCounts,
+    PageRole,
     TrafficReport,
     TrafficSource,
 )
 from waypost.model import InstanceId, ServiceName
 
+_PAGE_ROLES: Final[dict[str, PageRole]] = {PAGE_PART: "part", PAGE_FAILURE: "failure"}
+"""The ``page_role`` of a row, by status prefix."""
+
+_RowKey = tuple[ServiceName, InstanceId, str, str]
+"""A service, an instance, its version and a status prefix."""
+
+_WAIT_REPORTS: Final = 12
+"""The number of further reports in which a success may be omitted. They take about a minute."""
+
+_Series = tuple[ServiceName, InstanceId, str, str]
+"""An ``AttemptKey`` without its latency bucket: a service, an instance, a version and a status."""
+
+PageFault = Literal["error", "missing file", "client error"]
+
+_FAILED_PAGES_MAX: Final = 4_096
+"""The number of failed page loads that are remembered. Clients can invent any number of them."""
+
 CallResult = Literal["answered", "failed", "no_instance"]
 
 _WITHOUT_ROUTE: Final = (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED)
 """The statuses that are not counted by route, because the route is not their cause."""
+
+
+def build_rows(
+    attempts: dict[AttemptKey, int], routes: dict[RouteKey, int]
+) -> list[tuple[ServiceName, InstanceCounts]]:
+    """Return the rows for the counted attempts and routes, each with the name of its service."""
+    counts_by_row = defaultdict[_RowKey, Counts](Counts)
+    for (service, instance_id, version, full_status, bucket), count in attempts.items():
+        prefix, status = split_status(full_status)
+        _add_attempts(counts_by_row[service, instance_id, version, prefix], status, bucket, count)
+
+    routes_by_row = defaultdict[_RowKey, list[tuple[str, str, int]]](list)
+    for (service, instance_id, version, full_status, route), count in routes.items():
+        prefix, status = split_status(full_status)
+        routes_by_row[service, instance_id, version, prefix].append((route, status, count))
+
+    rows: list[tuple[ServiceName, InstanceCounts]] = []
+    for row_key, counts in counts_by_row.items():
+        service, instance_id, version, prefix = row_key
+        row = InstanceCounts(instance_id, version, counts, routes_by_row.get(row_key, []))
+        row.is_long_poll = prefix == LONG_POLL
+        row.page_role = _PAGE_ROLES.get(prefix, "")
+        rows.append((service, row))
+    return rows
+
+
+def _add_attempts(counts: Counts, status: str, bucket: int, count: int) -> None:
+    """Add ``count`` attempts with the same status and latency bucket to the counts of a row."""
+    if bucket == OVERDUE:  # These attempts are still open. They count as requests when they end.
+        counts.overdue += count
+        return
+
+    counts.requests += count
+    if status == REDIRECT:
+        counts.redirects += count
+        status = ""  # In all other counts, a redirect is a success.
+    if status:
+        counts.statuses[status] = counts.statuses.get(status, 0) + count
+
+    if bucket == FAILED:
+        counts.errors += count
+        return
+    if status:  # The attempt has an error status such as 404, but the instance has not failed.
+        counts.client_errors += count
+    if bucket != UNTIMED:
+        counts.latency[bucket] = counts.latency.get(bucket, 0) + count
+
+
+class _Pending(NamedTuple):
+    """The successes that are still to be omitted, and the number of reports left for that."""
+
+    successes: int
+    reports_left: int
+
+
+class Retractions:
+    """The retracted successes that have not been omitted from a report yet."""
+
+    __slots__ = ("_pending",)
+
+    def __init__(self) -> None:
+        self._pending: dict[_Series, _Pending] = {}
+
+    def apply_to(self, attempts: dict[AttemptKey, int]) -> None:
+        """Remove the ``RETRACTED`` counts from ``attempts``, and as many successes as they cancel.
+
+        Call this once per report, because it also ages the retractions that remain.
+        """
+        self._collect(attempts)
+        if self._pending:
+            self._omit_successes(attempts)
+            self._age()
+
+    def _collect(self, attempts: dict[AttemptKey, int]) -> None:
+        """Move the counts with the marker ``RETRACTED`` from ``attempts`` to ``_pending``."""
+        for key in list(attempts):
+            series, bucket = _split_key(key)
+            if bucket != RETRACTED:
+                continue
+
+            successes = attempts.pop(key)
+            if series in self._pending:
+                successes += self._pending[series].successes
+            self._pending[series] = _Pending(successes, _WAIT_REPORTS)
+
+    def _omit_successes(self, attempts: dict[AttemptKey, int]) -> None:
+        """Subtract the retracted successes from ``attempts``, and keep any that are still owed."""
+        for key in list(attempts):
+            series, bucket = _split_key(key)
+            if series not in self._pending or bucket in (FAILED, OVERDUE):
+                continue
+
+            owed, reports_left = self._pending[series]
+            count = attempts.pop(key)
+            self._pending[series] = _Pending(max(0, owed - count), reports_left)
+            if count > owed:
+                attempts[key] = count - owed
+
+    def _age(self) -> None:
+        """Count one report for each retraction, and forget those that are done or too old."""
+        remaining: dict[_Series, _Pending] = {}
+        for series, (successes, reports_left) in self._pending.items():
+            if successes and reports_left:
+                remaining[series] = _Pending(successes, reports_left - 1)
+        self._pending = remaining
+
+
+def _split_key(key: AttemptKey) -> tuple[_Series, int]:
+    """Return the series of a key, and its latency bucket."""
+    return key[:-1], key[-1]
+
+
+class PagePart(NamedTuple):
+    """A request that a web page has made, such as for a script or an image."""
+
+    load_id: bytes = b""
+    """The id of the page load that fails if this request fails, or b"" if there is none."""
+    may_be_missing: bool = False
+    """Whether the page works without the file, as it does without an image."""
+    may_redirect: bool = True
+    """False after so many redirects that another one shows a loop."""
+
+
+def fault_of(part: PagePart, status: str) -> PageFault | None:
+    """Return the kind of fault that the status of a page's request shows, if any."""
+    # A browser cancels a page's requests whenever its user leaves the page.
+    if status in ("", REDIRECT, CANCELED):
+        return None
+    if status == "404":
+        return None if part.may_be_missing else "missing file"
+    return "error" if status in FAILURES else "client error"
+
+
+class FailedPages:
+    """The latest page loads that have failed, so that a load counts once for each kind of fault.
+
+    If it counted only once in all, a file that is missing in every version could hide a server
+    error of the new version.
+    """
+
+    __slots__ = ("_seen",)
+
+    def __init__(self) -> None:
+        self._seen: dict[tuple[bytes, PageFault], None] = {}
+        """An ordered set of (load id, fault) pairs, the oldest first."""
+
+    def add(self, load_id: bytes, fault: PageFault) -> bool:
+        """Remember a fault of a page load. Return False if it was already known."""
+        if (load_id, fault) in self._seen:
+            return False
+
+        self._seen[load_id, fault] = None
+        if len(self._seen) > _FAILED_PAGES_MAX:
+            oldest = next(iter(self._seen))
+            del self._seen[oldest]
+        return True
 
 
 def is_early(age_ns: float) -> bool:

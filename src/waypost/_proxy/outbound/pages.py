@@ -71,8 +71,8 @@ from waypost._calls.failover import Step
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._net.http.stream import Request, Response
 from waypost._protocol.calls.call_target import PAGE_HEADER
-from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.statuses import status_of_http
+from waypost._protocol.reports.tally import PagePart
 from waypost._proxy.forward import Attempt
 from waypost._proxy.outbound.own_pages import OwnPages, is_same_origin
 

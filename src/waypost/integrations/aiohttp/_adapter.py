@@ -58,9 +58,9 @@ from waypost._calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_we
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
+from waypost._protocol.calls.call_settings import IDEMPOTENT_METHODS
 from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.calls.destinations import Destination
-from waypost._protocol.calls.http_methods import IDEMPOTENT_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.aiohttp._connections import Attempt, Connector
 from waypost.integrations.aiohttp._internals import call_identity, total_timeout

@@ -22,8 +22,8 @@ from waypost._calls.redirects import as_called
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._calls.router import CallRouter
+from waypost._protocol.calls.call_settings import SAFE_METHODS
 from waypost._protocol.calls.call_target import TARGET_HEADER
-from waypost._protocol.calls.http_methods import SAFE_METHODS
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.httpx._connections import InstanceTransport, lookup_limit_s
 from waypost.integrations.httpx._library import AsyncNetworkStream, HttpxLibrary, SyncNetworkStream

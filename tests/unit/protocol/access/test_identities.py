@@ -5,8 +5,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._protocol.access.credentials import validate_token
-from waypost._protocol.access.identities import Grants, covers_service, may_register, token_of
-from waypost._protocol.access.identity_validation import validate_grants
+from waypost._protocol.access.identities import (
+    Grants,
+    covers_service,
+    may_register,
+    token_of,
+    validate_grants,
+)
 from waypost.errors import Invalid, Unauthenticated
 from waypost.model import qualified, validate_service
 

@@ -7,8 +7,13 @@ from msgspec.structs import replace
 
 from waypost._protocol.access.claims import select_claims
 from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.trust_rule_validation import validate_trust_rule
-from waypost._protocol.access.trust_rules import Match, TrustRule, grants_for, match_claims
+from waypost._protocol.access.trust_rules import (
+    Match,
+    TrustRule,
+    grants_for,
+    match_claims,
+    validate_trust_rule,
+)
 from waypost.errors import Invalid
 
 RULE = TrustRule("prod", "https://issuer.invalid", "waypost", "shop:{name}", Grants(("{name}",)))

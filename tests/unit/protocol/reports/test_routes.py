@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.reports.levels import level_of
 from waypost._protocol.reports.routes import (
     GRPC,
     ROUTES_PER_REPORT_MAX,
@@ -12,6 +11,7 @@ from waypost._protocol.reports.routes import (
     is_route,
     route_of,
 )
+from waypost._protocol.reports.traffic import level_of
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,13 @@
 
 import pytest
 
-from waypost._protocol.access.identities import CREDENTIALS_MAX, HOLDERS_MAX, OPERATOR, Grants
-from waypost._protocol.access.identity_validation import validate_identity
+from waypost._protocol.access.identities import (
+    CREDENTIALS_MAX,
+    HOLDERS_MAX,
+    OPERATOR,
+    Grants,
+    validate_identity,
+)
 from waypost._protocol.native.commands import (
     ActFor,
     AddCredential,

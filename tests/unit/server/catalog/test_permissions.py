@@ -12,8 +12,14 @@ from tests.support.frame_kinds import REQUEST_KINDS
 from tests.unit.server.catalog.feed import Feed
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
 from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.identities import Grants, Identity, covers, covers_all, covers_service
-from waypost._protocol.access.identity_validation import validate_grants
+from waypost._protocol.access.identities import (
+    Grants,
+    Identity,
+    covers,
+    covers_all,
+    covers_service,
+    validate_grants,
+)
 from waypost._protocol.access.trust_rules import TrustRule
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import wire

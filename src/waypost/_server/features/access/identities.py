@@ -32,14 +32,20 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import IMPLIED, Grants, Identity
-from waypost._protocol.access.identity_validation import (
+from waypost._protocol.access.identities import (
+    IMPLIED,
+    Grants,
+    Identity,
     validate_holder,
     validate_identity,
     validate_identity_name,
 )
-from waypost._protocol.access.trust_rule_validation import validate_trust_rule
-from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
+from waypost._protocol.access.trust_rules import (
+    TrustRule,
+    oldest_first,
+    rule_name_of,
+    validate_trust_rule,
+)
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.native.admin_wire import AccessRequest, AccessState, Ended, IdentityView
 from waypost._protocol.native.commands import (

@@ -30,8 +30,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from waypost._net.tls import clean_copy
-from waypost._protocol.access.trust_rule_validation import is_safe_url
-from waypost._protocol.access.trust_rules import TrustRule, claimed_issuer
+from waypost._protocol.access.trust_rules import TrustRule, claimed_issuer, is_safe_url
 from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
 from waypost._server.features.access.signature_checks import InTurn, at_once
 from waypost._user_files import read_user_file

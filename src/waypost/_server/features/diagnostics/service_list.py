@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from waypost._protocol.native.diagnostics import Failure, ServiceHealth
-from waypost._protocol.reports.levels import Level
+from waypost._protocol.reports.traffic import Level
 from waypost._server.features.diagnostics.explanations import (
     FAILING,
     explain_dependencies,

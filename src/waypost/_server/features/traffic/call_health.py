@@ -24,8 +24,13 @@ from itertools import pairwise
 from math import inf
 from typing import Final, NamedTuple
 
-from waypost._protocol.reports.levels import FAILING_SHARE, SAMPLE_MIN, level_of
-from waypost._protocol.reports.traffic import REPORT_S, CallCounts
+from waypost._protocol.reports.traffic import (
+    FAILING_SHARE,
+    REPORT_S,
+    SAMPLE_MIN,
+    CallCounts,
+    level_of,
+)
 from waypost._server.features.traffic.slots import Unreported
 from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.registry.consumers import CALLED_S

@@ -23,9 +23,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._protocol.native.diagnostics import FailingRoute
-from waypost._protocol.reports.levels import FAILURES_MIN
 from waypost._protocol.reports.statuses import CONNECT, UNKNOWN
-from waypost._protocol.reports.traffic import InstanceCounts
+from waypost._protocol.reports.traffic import FAILURES_MIN, InstanceCounts
 from waypost._server.features.traffic.slots import Reporter, TrafficClock
 from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.runtime.chunking import Steps

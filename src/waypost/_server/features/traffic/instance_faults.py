@@ -24,9 +24,17 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.reports.levels import FAILURES_MIN, SAMPLE_MIN, level_of
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, TIMEOUT, UNKNOWN
-from waypost._protocol.reports.traffic import BUCKETS, REPORT_S, Counts, bucket_of, upper_bound_s
+from waypost._protocol.reports.traffic import (
+    BUCKETS,
+    FAILURES_MIN,
+    REPORT_S,
+    SAMPLE_MIN,
+    Counts,
+    bucket_of,
+    level_of,
+    upper_bound_s,
+)
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId
 

@@ -24,13 +24,13 @@ from operator import add
 from typing import Final, get_args
 
 from waypost._protocol.native.diagnostics import TrafficFigures
-from waypost._protocol.reports.levels import level_of
 from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, NO_INSTANCE, UNKNOWN
 from waypost._protocol.reports.traffic import (
     BUCKETS,
     OVERDUE_S,
     Counts,
     TrafficSource,
+    level_of,
     upper_bound_s,
 )
 

@@ -13,9 +13,8 @@ from typing import Literal
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Replica, Run, Version
 from waypost._balance.routing import Split, golden_sequence
 from waypost._protocol.reports.attempt_keys import PAGE_PART, bucket_for
-from waypost._protocol.reports.page_loads import PagePart
 from waypost._protocol.reports.statuses import REDIRECT
-from waypost._protocol.reports.tally import Tally
+from waypost._protocol.reports.tally import PagePart, Tally
 from waypost._protocol.reports.traffic import REPORT_S, InstanceCounts
 
 Fault = Literal["none", "one page fails", "one visitor fails", "api fails"]
