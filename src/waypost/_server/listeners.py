@@ -65,7 +65,6 @@ class ListenerContext(msgspec.Struct, frozen=True):
         return join_host_port(settings.public_host or host, port)
 
     def publish(self, name: str, address: tuple[str, int]) -> None:
-        """Record the address that a listener has bound."""
         self.addresses[name] = join_host_port(*address)
 
     def follow_auth_mode(self, set_mode: Callable[[AuthMode], None]) -> None:
@@ -101,8 +100,6 @@ class ListenerContext(msgspec.Struct, frozen=True):
 
 
 class Listener(ABC):
-    """The base class for listeners. A listener opens and closes the ports of one API."""
-
     @abstractmethod
     async def start(self) -> None:
         """Start listening. Raises ``OSError`` if the address is unavailable."""
@@ -192,8 +189,6 @@ class NativeListener(Listener):
 
 
 class HttpListener(Listener):
-    """The listener for the REST API and the other APIs that share the HTTP port."""
-
     def __init__(self, context: ListenerContext, port: int) -> None:
         from waypost._server.api.http_server.dispatcher import ApiDispatcher, Proxies
         from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
@@ -233,8 +228,6 @@ class HttpListener(Listener):
 
 
 class DnsListener(Listener):
-    """The listener for DNS over UDP and TCP."""
-
     def __init__(self, context: ListenerContext, port: int) -> None:
         from waypost._server.api.dns.server import DnsServer
 

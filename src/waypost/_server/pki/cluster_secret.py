@@ -65,7 +65,6 @@ class ClusterSecret:
 
 
 def generate_cluster_secret() -> str:
-    """Generate a new cluster secret."""
     return secret_text(_PREFIX, secrets.token_bytes(SECRET_BYTES))
 
 

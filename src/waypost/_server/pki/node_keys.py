@@ -1,4 +1,4 @@
-"""Store a node's keys in the ``keys`` subdirectory of its data directory.
+"""Store a node's keys in the ``keys`` folder of its data directory, and build its TLS contexts.
 
 The node's private key never leaves that directory. A cluster secret passes through four stages:
 
@@ -7,15 +7,8 @@ The node's private key never leaves that directory. A cluster secret passes thro
     previous    The secret was rotated, but clients with its fingerprint are still served.
     retired     Only the fingerprint remains, to detect an outdated ``--secret-file``.
 
-Files are written atomically and are readable only by their owner. While the node runs, one thread
-writes them in order, so that a slow disk does not block the event loop.
-``node_contexts`` builds the TLS contexts for these keys.
-
-Build the TLS contexts with which a node accepts native connections and connects to its peers.
-
-The node has one certificate for each cluster secret that it knows, and it knows several while the
-secret is being rotated. The server name (SNI) in a handshake selects the certificate. Another node
-sends the ``peer_name`` of its secret, and a client sends the secret's ``fingerprint``.
+Files are written atomically, and only the node's user can read them. While the node runs, one
+thread writes them in order, so that a slow disk does not block the event loop.
 """
 
 import asyncio
@@ -61,7 +54,12 @@ _ANY_FINGERPRINT: Final = "?" * 32
 
 
 class NodeContexts:
-    """The TLS contexts of one node. There are none until the node has a secret."""
+    """The TLS contexts for the native port and for peers. There are none without a secret.
+
+    The node has one certificate for each cluster secret that it knows, and it knows several while
+    the secret is being rotated. The server name (SNI) in a handshake selects the certificate.
+    Another node sends the ``peer_name`` of its secret, and a client sends its ``fingerprint``.
+    """
 
     def __init__(self, name: str, own_key: Callable[[], ec.EllipticCurvePrivateKey]) -> None:
         """``own_key`` returns the node's private key. It is called only once a secret exists."""
@@ -232,7 +230,6 @@ class NodeKeys:
         return [secret for secret in (self.present, *self.staged.values()) if secret is not None]
 
     def is_retired(self, fingerprint: str) -> bool:
-        """Return True if the fingerprint belongs to a secret that has been rotated out."""
         return fingerprint in self._retired
 
     @property
@@ -314,7 +311,6 @@ class NodeKeys:
         self.is_optional = is_optional
 
     async def flush(self) -> None:
-        """Wait until all earlier changes have been written, or have failed."""
         await self._folder.flush()
 
     async def close(self) -> None:
@@ -409,7 +405,6 @@ def key_path(data_dir: str | Path) -> Path:
 
 
 def lost_key(path: Path, what: str) -> CorruptData:
-    """Build the error for a private key that is missing or damaged."""
     return CorruptData(
         f"The node key {path} {what}. Restore it from a backup. Without a backup, delete the file "
         "on a single node, or empty the data directory of a cluster member and join it again."
@@ -417,7 +412,6 @@ def lost_key(path: Path, what: str) -> CorruptData:
 
 
 def lost_secret(path: Path, what: str) -> CorruptData:
-    """Build the error for a stored cluster secret that is missing or damaged."""
     if path.name == _PRESENT:
         fix = (
             "Copy the file from another member or a backup, or delete it and pass the secret with "

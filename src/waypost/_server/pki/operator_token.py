@@ -18,7 +18,6 @@ NO_USER: Final = 0xFFFF_FFFF
 
 
 def operator_token(key: bytes, uid: int = NO_USER) -> str:
-    """Create an operator token for the given user id."""
     user = uid.to_bytes(4, "big")
     return (user + hmac.digest(key, user, "sha256")).hex()
 

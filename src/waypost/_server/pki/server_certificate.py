@@ -205,7 +205,6 @@ class ServerCertificate:
         self._take_newest(None)
 
     def left_s(self) -> float:
-        """Return the number of seconds until the certificate expires."""
         return self.current().ends_s - self._now()
 
     def problems(self) -> list[NodeProblem]:

@@ -1,7 +1,6 @@
 """Split long-running work into chunks, so that the event loop can serve other requests.
 
-A *slice* is the time that ``scheduler`` allows such work before other requests get their turn.
-These helpers share the current slice, so any of them may yield after a single item.
+These helpers share the current time slice, so any of them may yield after a single item.
 
 The catalog may change between chunks. A long response therefore reports the catalog revision from
 when the response was started. All data in the response is at least as recent as that revision.

@@ -91,8 +91,6 @@ def is_full_collection_due(
 
 
 class _FullCollection(NamedTuple):
-    """The measurements of a full collection."""
-
     blocks_left: int
     cpu_s: float
     """The CPU time that the collection took."""

@@ -1,7 +1,4 @@
-"""Let tasks that work on the same key take turns.
-
-Let tasks wait for their account's share of a limited resource.
-"""
+"""Let tasks wait for their turn at a key, or for their account's share of a limited resource."""
 
 import asyncio
 import contextlib
@@ -73,7 +70,6 @@ class Slots:
 
     @contextlib.asynccontextmanager
     async def hold(self, account: str) -> AsyncGenerator[None]:
-        """Hold one slot for the duration of the ``with`` block."""
         await self.take(account)
         try:
             yield

@@ -1,19 +1,13 @@
 """Limit the time that one iteration of the event loop spends on clients.
 
-Work whose amount depends on clients runs in *slices* of ``TIME_SLICE_S``. It calls
-``Scheduler.has_time`` between steps, and queues its remaining steps when the slice has ended. The
-length of an iteration therefore does not grow with the number of requests, waiters or watchers.
-
 There is one queue for each ``Priority``. In every iteration, each queue gets one slice, so a long
 queue delays only its own work. One more slice is for the new work that sockets and timers start.
 
-Within a queue, groups of clients take turns (see ``FairQueue``). For that purpose, queued work
-names its client's *account*. The account "" is shared by the node's own work, by the clients
-without limits, and by the delivery of one change to many clients.
+Within a queue, tenants take turns (see ``FairQueue``), so queued work names its client's account.
+The account "" is shared by the node's own work, by the clients without limits, and by the delivery
+of one change to many clients.
 
 Consensus messages, disk completions and timers are never queued, so they run in every iteration.
-
-Measure the longest iteration of the event loop, during which all other work had to wait.
 """
 
 import asyncio
@@ -52,7 +46,7 @@ ACCOUNT: Final = ContextVar("account", default="")
 
 
 class StallMeter:
-    """Keeps the longest CPU time between two calls of ``measure``, which is called a *stall*.
+    """Keeps the longest CPU time between two calls of ``measure``, while all other work waited.
 
     The scheduler calls ``measure`` in every busy iteration, and ``wakeups`` does on an idle node.
     """
@@ -74,7 +68,6 @@ class StallMeter:
         return max(self._previous_stall_s, self._stall_s)
 
     def reset(self) -> None:
-        """Forget the stalls that have been measured so far."""
         self._stall_s = 0.0
         self._previous_stall_s = 0.0
         self._measured_cpu_s = thread_time()
@@ -237,7 +230,6 @@ _schedulers: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Scheduler]()
 
 
 def scheduler() -> Scheduler:
-    """Return the scheduler of the running event loop."""
     loop = asyncio.get_running_loop()
     existing = _schedulers.get(loop)
     if existing is None:

@@ -47,13 +47,11 @@ class Ticker:
         """The number of long stalls so far."""
 
     def start(self) -> None:
-        """Schedule the first tick."""
         self._is_running = True
         self._awake_s = self._loop.time()
         self._wakeups.call_within(0, self._on_tick)
 
     def stop(self) -> None:
-        """Cancel the next tick and the next check."""
         self._is_running = False
         self._wakeups.cancel(self._on_tick)
         self._wakeups.cancel(self._on_lease_due)

@@ -5,8 +5,6 @@ from typing import Protocol
 
 
 class Timer(Protocol):
-    """A handle for a scheduled callback."""
-
     def cancel(self) -> None: ...
 
 
@@ -21,6 +19,4 @@ class Timers(Protocol):
         """Schedule a callback to run as soon as the current callback has returned."""
         ...
 
-    def call_later(self, delay_s: float, what: Callable[[], None], /) -> Timer:
-        """Schedule a callback to run after ``delay_s`` seconds."""
-        ...
+    def call_later(self, delay_s: float, what: Callable[[], None], /) -> Timer: ...

@@ -55,7 +55,6 @@ class Wakeups:
         self.call_by(asyncio.get_running_loop().time() + delay_s, callback)
 
     def cancel(self, callback: Callable[[], object]) -> None:
-        """Remove a callback if it is waiting."""
         deadline_s = self._deadlines_s.pop(callback, None)
         if deadline_s == self._next_s:
             self._set_timer()
@@ -124,7 +123,6 @@ _wakeups: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, Wakeups]()
 
 
 def wakeups() -> Wakeups:
-    """Return the shared timer of the running event loop."""
     loop = asyncio.get_running_loop()
     shared = _wakeups.get(loop)
     if shared is None:

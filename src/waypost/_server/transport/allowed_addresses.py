@@ -30,7 +30,7 @@ from waypost._probes.dialing import is_never_allowed
 from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network
-Verdict = Literal["always", "registrant", "never"]
+Permission = Literal["always", "registrant", "never"]
 """The policy decision for a target address.
 
 ``registrant`` means that the node may connect to the address only if the registration request came
@@ -59,7 +59,7 @@ class AllowedAddresses:
         """The networks from ``--check-allow``, or None if the option was not given."""
         self._own_host = own_host
         self.judge = lru_cache(maxsize=65_536)(self._judge)
-        """A function that returns the ``Verdict`` for an address.
+        """A function that returns the ``Permission`` for an address.
 
         The results are cached, because the function is called for every health probe.
         """
@@ -78,7 +78,7 @@ class AllowedAddresses:
         """Return True if a registration came from this machine."""
         return bool(registered_from) and registered_from == self._own_host
 
-    def _judge(self, address: str) -> Verdict:
+    def _judge(self, address: str) -> Permission:
         parsed = read_address(address)
         if parsed is None or is_never_allowed(parsed):
             return "never"

@@ -106,21 +106,21 @@ class Dialer:
     ) -> list[str]:
         """Return the addresses that ``dial`` would try, or raise the same errors.
 
-        The policy gives each address a verdict: "always" allows it, and "never" blocks it.
+        The policy gives each address a permission: "always" allows it, and "never" blocks it.
         "registrant" blocks it too, unless the sender of the registration is entitled to it.
         """
         addresses = await self._names.resolve(host)
-        verdicts = {address: self.policy.judge(address) for address in addresses}
+        permissions = {address: self.policy.judge(address) for address in addresses}
 
-        depends_on_sender = "registrant" in verdicts.values()
+        depends_on_sender = "registrant" in permissions.values()
         entitled: set[Address | None] = set()
         if depends_on_sender:
             entitled = await self._entitled(host, addresses, registered_from, redirected_by)
 
         allowed: list[str] = []
-        for address, verdict in verdicts.items():
-            is_entitled = verdict == "registrant" and read_address(address) in entitled
-            if verdict == "always" or is_entitled:
+        for address, permission in permissions.items():
+            is_entitled = permission == "registrant" and read_address(address) in entitled
+            if permission == "always" or is_entitled:
                 allowed.append(address)
         if allowed:
             return allowed

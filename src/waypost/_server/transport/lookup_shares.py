@@ -1,8 +1,7 @@
 """Divide the threads and the cache for DNS lookups among a node's clients.
 
 Health checks make a node look up names that its clients have chosen. One client with many or slow
-names must not block the checks of the others. Each lookup therefore counts toward the *account* of
-a client, and accounts are grouped into *tenants* (see ``tenants``).
+names must not block the checks of the others, so each lookup counts toward an account.
 """
 
 from collections import Counter

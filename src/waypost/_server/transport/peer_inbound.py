@@ -131,7 +131,6 @@ class InboundPeers:
                 largest.abort()
 
     def remove(self, connection: "InboundConnection") -> None:
-        """Forget a connection that has closed."""
         nid = connection.hello.nid
         self._replaced.discard(connection)
         if self.current.get(nid) is connection:

@@ -1,4 +1,4 @@
-"""The outgoing connection to another cluster member, which is called a *link*.
+"""The link to one peer.
 
 A link reconnects automatically with backoff and jitter. All frames sent in one event loop iteration
 are combined into one transport write.
@@ -101,7 +101,6 @@ class PeerLink(asyncio.Protocol):
 
     def __init__(self, manager: LinkManager, nid: int, address: str) -> None:
         self.nid = nid
-        """The peer's node id."""
         self.address = address
         self._manager = manager
         self._loop = asyncio.get_running_loop()

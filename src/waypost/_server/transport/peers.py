@@ -1,14 +1,8 @@
-"""Manage the connections between cluster members, with one connection per direction and peer.
+"""Decide which connections to other members exist, and accept or reject a connecting peer.
 
-A node sends on its outgoing connections (*links*, see ``peer_link``) and receives on its incoming
-connections (see ``peer_inbound``), so neither direction blocks the other. This module decides which
-connections exist, and does not interpret the contents of the frames.
-
-In a cluster with a secret, no data from a peer is decoded until the peer has authenticated. When
-the secret changes, the new link is established before the old link is closed, so no frames are
-lost.
-
-Check the first message of a connecting cluster member, and reject unacceptable connections.
+This module does not interpret the frames after the handshake. In a cluster with a secret, no data
+from a peer is decoded until the peer has authenticated. When the secret changes, the new link is
+established before the old link is closed, so no frames are lost.
 """
 
 import asyncio
@@ -58,7 +52,6 @@ The timeout is long enough to tolerate short process or network pauses.
 
 
 def _refuse(transport: asyncio.Transport, error: WaypostError) -> None:
-    """Send an error and close the connection."""
     fault = wire.Fault(error.code, error.message, getattr(error, "field", ""))
     transport.set_protocol(asyncio.Protocol())
     transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
@@ -98,10 +91,7 @@ class PeerListener(FrameListener, Protocol):
 
 
 class Peers:
-    """All connections between this node and its peers.
-
-    Peers are identified by their node id (``nid``). A *plain* peer connects without TLS, so its
-    credentials have no key. A *fingerprint* identifies the cluster secret that a connection uses.
+    """All connections between this node and its peers, which are identified by node id (``nid``).
 
     A change of the cluster secret replaces each link in three steps:
 
@@ -142,7 +132,6 @@ class Peers:
             listener, clock, is_expected=lambda nid: nid in self._wanted, on_left=self._on_peer_left
         )
         self.departed_ns = self._inbound.departed_ns
-        """The time of the last frame on each peer's latest closed connection, by name."""
 
         wakeups().call_within(PING_S, self._on_timer)
 
@@ -364,12 +353,10 @@ class Peers:
             link.connect_now()
 
     def require_current_secret(self, credentials: PeerCredentials) -> None:
-        """Raise ``Invalid`` if the peer must authenticate with the current secret but did not."""
         if self._lacks_current_secret(credentials):
             require_secret(credentials, self.keys.fingerprint)
 
     def require_peer(self, nid: int, credentials: PeerCredentials) -> None:
-        """Raise ``Invalid`` unless the credentials are acceptable for the node ``nid``."""
         self.require_current_secret(credentials)
         self._listener.validate_peer(nid, credentials.key)
 
@@ -403,17 +390,14 @@ class Peers:
             self._listener.peer_came(link.nid)
 
     def link_down(self, link: PeerLink) -> None:
-        """Notify the listener that the current link to a peer has lost its connection."""
         if self._links.get(link.nid) is link:
             self._listener.peer_link_lost(link.nid)
 
     def link_refused(self, link: PeerLink) -> None:
-        """Notify the listener that the peer's address refuses connections."""
         if self._links.get(link.nid) is link:
             self._listener.peer_exited(link.nid)
 
     def random(self) -> float:
-        """Return a random number for backoff jitter."""
         return self._random()
 
     def _on_timer(self) -> None:

@@ -145,12 +145,10 @@ class _WaitingConnection(asyncio.Protocol):
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Add this connection to the waiting list."""
         self._transport = cast("asyncio.Transport", transport)
         self._waiting[self] = None
 
     def data_received(self, data: bytes) -> None:
-        """Buffer the data, and disconnect the client if it sends too much."""
         self._received += data
         if len(self._received) > WAITING_BYTES_MAX:
             self.abort()

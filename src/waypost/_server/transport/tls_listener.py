@@ -1,6 +1,7 @@
 """Accept TLS connections at a limited rate, so that handshakes cannot starve existing clients.
 
-A new connection goes through these steps:
+A handshake costs one to five milliseconds of CPU time, and any unauthenticated client can start
+one. A new connection therefore goes through these steps:
 
 1. The listener waits for the client's first bytes, and reads them without consuming them.
 2. If they start a TLS handshake, the connection waits for its turn in a ``HandshakeQueue``. All
@@ -8,14 +9,7 @@ A new connection goes through these steps:
 3. The socket is passed to asyncio, which performs the handshake and starts the protocol.
 
 The number of connections in these steps is limited. Above the limit, the oldest connections of the
-busiest source network are dropped.
-
-Inspect a newly accepted socket without consuming its data, so that asyncio can take it over.
-
-Limit the CPU time of TLS handshakes, and divide it fairly among the waiting clients.
-
-A handshake costs one to five milliseconds of CPU time, and any unauthenticated client can start
-one. Without a limit, handshakes could starve the clients that are already connected.
+busiest client network are dropped.
 """
 
 import asyncio

@@ -1,14 +1,19 @@
 """The DNS API, which serves the catalog over UDP and TCP.
 
-These modules do no I/O:
+An *answer* is the result of a lookup, with all of its DNS records and their weights. A *reply* is
+the message for one query, which has the records that fit, in a weighted random order. A client's
+*scope* is its namespace and its grants, or None if it sees everything. In this package, "record"
+means a DNS record, except that the class ``Record`` is an instance in the catalog.
 
-- ``message`` parses queries and encodes records, and ``names`` interprets query names.
-- ``zone`` looks up ``answers`` in the ``zone_data``, and ``records`` builds their records.
-- ``replies`` turns an answer into a reply, with the help of ``record_order`` and ``encoding``.
-- ``reply_cache`` keeps each ``cached_reply``, and ``lookup_log`` records what clients look up.
+A query for ``orders.service.waypost`` takes this path:
 
-``large_queries`` builds the replies for large services in time slices. ``datagrams`` and
-``connection`` implement the transports, and ``agent_queries`` answers agents. ``upstream`` resolves
-external names through the ``forwarder``, and completes CNAME answers with ``alias_targets``.
-``refused_queries`` reports refusals as a problem. ``server`` ties everything together.
+1. ``udp`` or ``tcp`` receives it, and ``server`` passes it to ``Replies.reply`` (``replies``).
+2. Most replies are in the ``reply_cache``. Otherwise, ``message`` parses the query.
+3. ``Zone.answer`` (``zone``) interprets the name (``names``), reads the instances
+   (``catalog_view``) and builds their ``records``.
+4. ``answers`` orders the records and encodes the reply, which is cached and sent.
+
+Steps 2 to 4 do no I/O. Two kinds of query have to wait. ``large_queries`` builds the answers for
+large services in time slices, and ``upstream`` resolves external names and the targets of CNAME
+records. The queries that agents pass on arrive at the native port, and go to ``agent_queries``.
 """

@@ -1,8 +1,7 @@
 """Answer the DNS queries that agents pass on from the clients on their machines.
 
-A reply may hold only some records of the complete *answer*, and has no weights. To keep serving DNS
-during an outage, an agent therefore keeps an ``AnswerCopy``. It sends the digest of its copy with
-each query, and gets a new copy if the answer has changed.
+To keep serving DNS during an outage, an agent keeps an ``AnswerCopy``. It sends the digest of its
+copy with each query, and gets a new copy if the answer has changed.
 """
 
 import asyncio
@@ -30,8 +29,6 @@ from waypost._server.registry.operations.services import NodeRegistry
 
 
 class AgentQueries:
-    """Builds a node's responses to the DNS queries of agents."""
-
     def __init__(
         self,
         registry: NodeRegistry,

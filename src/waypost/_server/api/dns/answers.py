@@ -1,15 +1,7 @@
-"""The results of a lookup in the DNS zone, from which replies are encoded.
-
-Encode an answer as a DNS reply of limited size.
+"""The answers of the zone, and how a reply is made of one: order the records, then fit them.
 
 If the records do not all fit, the reply has as many as fit and sets the truncation (TC) flag.
 Additional records are omitted without setting it (RFC 2181, section 9).
-
-Shuffle DNS records, so that each comes first in proportion to its weight.
-
-The copy of a DNS answer from which an agent builds replies during an outage.
-
-Caching an encoded reply would not do, because a reply has no weights and may omit some records.
 """
 
 import bisect
@@ -53,8 +45,6 @@ class DnsRecord(msgspec.Struct, frozen=True, gc=False):
 
 
 class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
-    """The result of a zone lookup, before it is encoded as a reply."""
-
     code: int
     items: tuple[DnsRecord, ...] = ()
     authority: bytes = b""
@@ -79,7 +69,6 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_negative(self) -> bool:
-        """True if the response code is NXDOMAIN."""
         return self.code == NXDOMAIN
 
 
@@ -179,7 +168,10 @@ def sample_first(
 
 
 class AnswerCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """All records of an answer, with their weights."""
+    """All records of an answer, from which an agent builds replies during an outage.
+
+    Caching an encoded reply would not do, because a reply has no weights and may omit some records.
+    """
 
     answer: ZoneAnswer
     recursion: int

@@ -4,15 +4,8 @@ Finding the services at an address needs an index, which the first such lookup s
 a large catalog, these lookups find nothing until it is built. Above ``INDEXED_MAX`` instances, they
 are disabled.
 
-A *member* is a node of the registry's cluster, and a *node* is a member or a machine in the
-catalog. A ``scope`` limits a lookup to what its identity may see, and None means no limit.
-
-The built-in service ``consul`` (``OWN_SERVICE``) lists the members, and is not in the catalog.
-
-Find the names below a DNS name, such as the service "eu.orders" below "orders".
-
-A name above an existing one must not get NXDOMAIN, because resolvers take that to mean that nothing
-exists below it either (RFC 8020).
+A DNS name of a node can refer to a member of the cluster or to a machine in the catalog. The
+built-in service ``consul`` (``OWN_SERVICE``) lists the members, and is not in the catalog.
 """
 
 import bisect
@@ -47,7 +40,12 @@ The limit bounds the memory of an index that few queries use.
 
 
 class DottedNames:
-    """An index of the names that contain a dot, by their last labels. It is built on demand."""
+    """An index of the names that contain a dot, by their last labels. It is built on demand.
+
+    It finds the names below a DNS name, such as the service "eu.orders" below "orders". A name
+    above an existing one must not get NXDOMAIN, because resolvers take that to mean that nothing
+    exists below it either (RFC 8020).
+    """
 
     def __init__(self, names: Callable[[], Iterable[str]], revision: Callable[[], int]) -> None:
         """``names`` returns all names. They can only change together with ``revision``."""
@@ -106,7 +104,7 @@ def _reversed(name: str) -> str:
 
 
 class CatalogView:
-    """The catalog for all DNS clients. Check a service with ``hides`` before reading it."""
+    """The ``ZoneData`` for all DNS clients. Check a service with ``hides`` before reading it."""
 
     def __init__(self, reads: ReadView, address: str = "") -> None:
         """Create a view. ``address`` is this node's native API address."""
@@ -140,7 +138,6 @@ class CatalogView:
 
     @property
     def age_ms(self) -> int:
-        """An upper bound on how stale this node's data is, in milliseconds."""
         return self._reads.age_ms
 
     @property
@@ -150,30 +147,22 @@ class CatalogView:
         return host
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """Return a service's instances, keyed by id.
-
-        Return None if the service has no instances.
-        """
         if name == OWN_SERVICE:  # Every client may see this name, so no provider may replace it.
             return own_records(self._members())
         return self._all_sites.catalog.service(name)
 
     def rows(self, name: str) -> list[Row]:
-        """Return the encoded instances of a service that ``service`` has returned."""
         if name == OWN_SERVICE:
             return list(map(pack, own_records(self._members()).values()))
         return self._all_sites.catalog.rows(name)
 
     def routing(self, name: str) -> RoutingRule | None:
-        """Return the routing rule of a service that ``service`` has returned."""
         return None if name == OWN_SERVICE else self._all_sites.catalog.routing(name)
 
     def hides(self, name: str, scope: DnsScope | None) -> bool:
-        """Return True if DNS clients may not see the service."""
         return name != OWN_SERVICE and not _visible_catalog(self._all_sites, scope).shows(name)
 
     def has_service_below(self, name: str, scope: DnsScope | None) -> bool:
-        """Return True if the client may see a service such as "eu.NAME"."""
         service, at, site = name.partition(AT_SITE)
         return any(
             not self.hides(below + at + site, scope) and self.service(below + at + site)
@@ -181,7 +170,6 @@ class CatalogView:
         )
 
     def has_node_below(self, name: str, scope: DnsScope | None) -> bool:
-        """Return True if the client may see a node such as "web-1.NAME"."""
         if any(member.lower().endswith(f".{name}") for member in self._members()):
             return True
         return any(self._registered_name(below, scope) for below in self._dotted_nodes.below(name))
@@ -194,22 +182,16 @@ class CatalogView:
         return self._dotted_services.catch_up() | self._dotted_nodes.catch_up()
 
     def awaits_site(self, name: str) -> bool:
-        """Return True if the name cannot be resolved until a remote site has been copied."""
         return name != OWN_SERVICE and bool(self._all_sites.missing_sites(name))
 
     def awaits_providers(self, names: Collection[str]) -> bool:
-        """Return True if the registry was just restored, and no name has a confirmed instance."""
         all_sites = self._all_sites
         if not all_sites.restore.is_recent or OWN_SERVICE in names:
             return False
         return bool(names) and all(map(all_sites.awaits_providers, names))
 
     def service_revision(self, name: str) -> int | None:
-        """Return the revision of a service's latest change.
-
-        Return None if the service has no instances. For the built-in service, this call also
-        updates ``_own_revision`` if the members have changed.
-        """
+        """For the built-in service, also update ``_own_revision`` if the members have changed."""
         if name == OWN_SERVICE:
             members = self._members()
             if members != self._own_members:
@@ -252,7 +234,6 @@ class CatalogView:
         return sorted({self._reads.record(*key).instance.host for key in first_keys})
 
     def meta_of_node(self, name: str, scope: DnsScope | None) -> Mapping[str, str]:
-        """Return the metadata of a node."""
         entry = self._reads.catalog.nodes.entries.get(self._registered_name(name, scope))
         if entry is not None and entry.meta:
             return entry.meta
@@ -261,7 +242,6 @@ class CatalogView:
         return OWN_META if is_member else {}
 
     def nodes_at(self, address: bytes, scope: DnsScope | None) -> list[str]:
-        """Return the names of the machines and cluster members that have this address."""
         catalog = self._reads.catalog
         members = self._members()
         state = catalog.nodes.revision, members
@@ -288,7 +268,6 @@ class CatalogView:
         return names_by_address
 
     def services_at(self, address: bytes) -> list[str]:
-        """Return the names of the services that have a usable instance at this address."""
         if self._reads.catalog.services.instance_count > INDEXED_MAX:
             self.close()  # Free the index.
             return []

@@ -243,7 +243,6 @@ def write_soa(
 def write_srv(
     name: bytes, ttl_s: int, priority: int, weight: int, port: int, target: bytes
 ) -> bytes:
-    """Encode an SRV record."""
     return write_record(name, SRV, ttl_s, struct.pack("!HHH", priority, weight, port) + target)
 
 

@@ -35,17 +35,14 @@ class ReplyCounts:
         self._by_code = [0] * _CODES
         """The number of replies, indexed by response code."""
         self.truncated = 0
-        """The number of those replies that were truncated."""
 
     def count(self, reply: bytes) -> None:
-        """Count a reply that is being sent."""
         code = reply[3] & _RCODE_BITS
         self._by_code[code] += 1
         if reply[2] & _TC_BIT:
             self.truncated += 1
 
     def by_code(self) -> dict[str, int]:
-        """Return the number of replies for each response code."""
         counts: dict[str, int] = {}
         for code, count in enumerate(self._by_code):
             if count or code in _NAMES:
@@ -54,8 +51,6 @@ class ReplyCounts:
 
 
 class DnsMetrics:
-    """The counters of one DNS server."""
-
     def __init__(self) -> None:
         self.by_udp = ReplyCounts()
         self.by_tcp = ReplyCounts()

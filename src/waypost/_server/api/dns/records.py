@@ -1,12 +1,8 @@
 """Build the address, CNAME and SRV records for the instances of a service.
 
-A ``Record`` is an instance in the catalog, and a ``DnsRecord`` is an encoded DNS record.
-
 A *share* is the relative weight of a DNS record, which decides how often it comes first in a reply.
 It is the weight that the service's routing rule gives the instance (``Offer.weight``), or else the
 instance's own weight.
-
-The functions that return ``Steps`` yield for each instance, so that the caller can pause.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,14 +1,4 @@
-"""Turn a DNS query into its reply, from the cache if possible. This module does no I/O.
-
-An *answer* is the result of a lookup in the zone, with all of its records. A *reply* is the message
-for one query, which has the records that fit, in a random order. A client's *scope* is its
-namespace and its grants, or None if it sees everything.
-
-Record which services DNS clients look up, for the node's diagnostics.
-
-One DNS name can mean several services. For example, "v2.orders.service.waypost" means the service
-"v2.orders", or "orders" with the tag "v2". Each lookup is recorded with all of its services.
-"""
+"""Turn a DNS query into its reply, from the cache if possible."""
 
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final, NamedTuple
@@ -56,7 +46,11 @@ The target follows the compressed owner name, the type, the class, the TTL and t
 
 
 class LookupLog:
-    """The lookups that have found a service, and the callback for those that have not."""
+    """Records which services DNS clients look up, for the node's diagnostics.
+
+    One DNS name can mean several services. For example, "v2.orders.service.waypost" means the
+    service "v2.orders", or "orders" with the tag "v2". A lookup is recorded with all of them.
+    """
 
     def __init__(
         self,
@@ -97,12 +91,10 @@ class Alias(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def ttl_s(self) -> int:
-        """The TTL of the CNAME record."""
         return int.from_bytes(self.record[_ALIAS_DATA_AT - 6 : _ALIAS_DATA_AT - 2])
 
     @property
     def labels(self) -> Labels:
-        """The labels of the target name."""
         labels: list[bytes] = []
         rest = self.target
         while length := rest[0]:

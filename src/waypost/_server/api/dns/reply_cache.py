@@ -6,8 +6,6 @@ A cached reply is served only while it is correct, with one exception. For a ser
 ``MANY`` instances, rebuilding the reply after every change would saturate the node. Such a reply
 may therefore be stale for a short time after it was built (see ``STALE_PER_INSTANCE_S``).
 
-One cached DNS reply, which is kept in several orders of its records.
-
 Most clients use the first record of a reply, so the order must vary. Shuffling and encoding for
 every query would be too slow. Up to ``ORDERS`` encoded orders are therefore served in rotation, and
 one of them is replaced now and then.
@@ -105,7 +103,6 @@ class CachedReply:
         self.revision = revision
         """The latest catalog revision at which the reply is known to be correct."""
         self.service_revisions = service_revisions
-        """The revision of each service that the answer depends on."""
         self.good_until_s = 0.0
         """The monotonic time until which the reply may be served even if it is stale."""
 
@@ -173,7 +170,6 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
     """The state of the node when a lookup began, which later shows if its answer is outdated."""
 
     revision: int
-    """The revision of the whole catalog."""
     service_revisions: tuple[int | None, ...]
     """The revision of each service that the answer depends on."""
     generation: int
@@ -181,8 +177,6 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReplyCache:
-    """The cached replies of one node."""
-
     def __init__(self, catalog: ZoneData, zone: Zone, now_s: Callable[[], float]) -> None:
         self._catalog = catalog
         self._service_revision = catalog.service_revision

@@ -1,13 +1,4 @@
-"""Listen for DNS queries over UDP and TCP on one port.
-
-``Replies`` answers most queries at once. The others go to ``LargeQueries`` if the service has very
-many instances, and to ``Upstream`` if an external name or the target of a CNAME must be resolved.
-
-Report the queries for registered services that a node's DNS ports have refused.
-
-Anyone can send such a query. The replies therefore never differ, only operators see the problem,
-and all refusals share one problem, which the log mentions only when it begins and ends.
-"""
+"""Listen for DNS queries over UDP and TCP on one port, and report the queries that are refused."""
 
 import asyncio
 import errno
@@ -80,7 +71,12 @@ class _Refusal(NamedTuple):
 
 
 class RefusedQueries:
-    """The latest refusal for each of the last few services."""
+    """The latest refused query for each of the last few registered services.
+
+    Anyone can send such a query. The replies therefore never differ, only operators see the
+    problem, and all refusals share one problem, which the log mentions only when it begins and
+    ends.
+    """
 
     def __init__(self, node: Node, zone: Zone, view: CatalogView) -> None:
         self._node = node
@@ -138,8 +134,6 @@ class RefusedQueries:
 
 
 class DnsServer:
-    """The DNS server of one node."""
-
     def __init__(
         self,
         registry: NodeRegistry,

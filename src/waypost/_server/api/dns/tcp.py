@@ -32,8 +32,6 @@ _LENGTH: Final = struct.Struct("!H")
 
 
 class DnsConnection(asyncio.Protocol):
-    """The server side of one DNS-over-TCP connection."""
-
     def __init__(
         self,
         connections: "set[DnsConnection]",

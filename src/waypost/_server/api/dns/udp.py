@@ -1,4 +1,4 @@
-"""DNS over UDP.
+"""DNS over UDP, with a limit on the rate of replies to each network.
 
 Each event loop iteration handles up to ``BATCH`` queries. A reply is dropped if the kernel cannot
 send it, which clients treat like any other packet loss.
@@ -6,17 +6,6 @@ send it, which clients treat like any other packet loss.
 When bound to a wildcard address, the server must reply from the address that was queried (RFC 2181,
 section 4.1). Linux reports that address with each datagram (``IP_PKTINFO`` in ip(7); RFC 3542,
 section 6).
-
-Response rate limiting for UDP, per client network.
-
-UDP source addresses can be spoofed, and a reply can be 20 times as large as its query, so an
-attacker could use the node to flood a third party. Each network has a token bucket that refills at
-``BYTES_PER_S``. When the bucket is empty, half of the replies are truncated and the rest are
-dropped. The choice is random because libc sends queries in pairs. A legitimate client then retries
-over TCP, where addresses cannot be spoofed.
-
-BIND (``response-rate-limit``) and Knot DNS (``mod-rrl``) work the same way, but count replies
-instead of bytes.
 """
 
 import errno
@@ -101,7 +90,16 @@ inline saves a function call for most replies.
 
 
 class ReplyRate:
-    """A token bucket for each IPv4 /24 or IPv6 /56 network."""
+    """A token bucket for each IPv4 /24 or IPv6 /56 network, which refills at ``BYTES_PER_S``.
+
+    UDP source addresses can be spoofed, and a reply can be 20 times as large as its query, so an
+    attacker could use the node to flood a third party. When a bucket is empty, half of the replies
+    are truncated and the rest are dropped. The choice is random because libc sends queries in
+    pairs. A legitimate client then retries over TCP, where addresses cannot be spoofed.
+
+    BIND (``response-rate-limit``) and Knot DNS (``mod-rrl``) work the same way, but count replies
+    instead of bytes.
+    """
 
     def __init__(self, now_s: Callable[[], float], random: Callable[[], float]) -> None:
         """Create the limiter. ``random`` must return numbers in the range [0, 1)."""

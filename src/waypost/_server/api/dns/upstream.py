@@ -1,16 +1,11 @@
 """Build the DNS replies that may have to wait for another name server.
 
-There are two kinds of such *lookups*. A ``Question`` asks for a name outside the registry's
-domains, and is forwarded as it is. An ``Alias`` is a CNAME record, to which the records from
-``alias_targets`` are appended.
+A ``Question`` asks for a name outside the registry's domains, and is forwarded as it is.
 
-Find the records that complete a CNAME answer.
-
-Stub resolvers, and forwarders such as dnsmasq, do not follow a CNAME record. A reply to a query for
-addresses must therefore also have the records of the CNAME's *target*, which is the host name of an
-instance. Only such names are resolved here, so a client cannot use the node as an open resolver.
-
-A target in the registry's domains is answered like a query of the same client, so its grants apply.
+An ``Alias`` is a CNAME record. Stub resolvers, and forwarders such as dnsmasq, do not follow one,
+so the reply must also have the records of its *target*, which is the host name of an instance.
+Only such names are resolved for everyone, so a client cannot use the node as an open resolver. A
+target in the registry's domains is answered like a query of the same client, so its grants apply.
 Any other target goes to the upstream servers, or to the machine's resolver if there are none.
 """
 

@@ -9,21 +9,6 @@ NXDOMAIN, because that would deny the names below it too (RFC 8020).
 A node that has been out of contact with the cluster for ``NEGATIVE_AGE_MS_MAX`` returns SERVFAIL
 instead of NXDOMAIN, so that resolvers try the next server. It keeps serving positive answers
 regardless of their age, because stale instances are more useful than no answer.
-
-A client's ``scope`` is its namespace and its grants, or None if it sees everything. The methods
-that return ``Steps`` are generators, which let the caller pause the work for a large service.
-
-Some fields of a ``ZoneAnswer`` control its later handling. It is authoritative and may be cached
-only if ``is_ours``. A cached answer expires with a change to its ``services``, or with any change
-if ``depends_on_all``. A reply has only one of the records if ``takes_one``. ``considered`` is the
-number of instances that were examined, which shows the cost of rebuilding the answer.
-
-This module does no I/O. ``records`` encodes the records of instances, and ``replies`` turns an
-answer into a message.
-
-The interface through which the DNS zone reads the catalog. ``CatalogView`` implements it.
-
-A client's ``scope`` is its namespace and its grants, or None if it sees everything.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -108,23 +93,16 @@ SRV weights only give the right proportions if the client receives all records o
 many records fit in a TCP message.
 """
 _REFRESH_S: Final = 3600
-"""The SOA refresh interval.
-
-Zone transfers are not supported, so the SOA timers simply match Consul's defaults.
-"""
+"""Zone transfers are not supported, so the three SOA timers simply match Consul's defaults."""
 _RETRY_S: Final = 600
-"""The SOA retry interval, which matches Consul's default."""
 _EXPIRE_S: Final = 86_400
-"""The SOA expiry time, which matches Consul's default."""
 
 
 class ZoneData(Protocol):
-    """The catalog data that the zone reads."""
+    """The catalog data that the zone reads. ``CatalogView`` implements it."""
 
     @property
-    def revision(self) -> int:
-        """The current catalog revision."""
-        ...
+    def revision(self) -> int: ...
 
     @property
     def age_ms(self) -> int:
@@ -132,10 +110,7 @@ class ZoneData(Protocol):
         ...
 
     def service(self, name: str) -> Mapping[str, Record] | None:
-        """Return a service's instances, keyed by id.
-
-        Return None if the service has no instances or is hidden from DNS clients.
-        """
+        """Return a service's instances by id, or None if it has none."""
         ...
 
     def rows(self, name: str) -> list[Row]:
@@ -170,13 +145,9 @@ class ZoneData(Protocol):
         """Return the revision of a service's latest change, or None if it has no instances."""
         ...
 
-    def hosts_of_node(self, name: str, scope: DnsScope | None) -> list[str]:
-        """Return the known addresses of a machine."""
-        ...
+    def hosts_of_node(self, name: str, scope: DnsScope | None) -> list[str]: ...
 
-    def meta_of_node(self, name: str, scope: DnsScope | None) -> Mapping[str, str]:
-        """Return the metadata of a machine."""
-        ...
+    def meta_of_node(self, name: str, scope: DnsScope | None) -> Mapping[str, str]: ...
 
     def nodes_at(self, address: bytes, scope: DnsScope | None) -> list[str]:
         """Return the names of the machines and cluster members that have this address."""

@@ -1,8 +1,19 @@
 """The HTTP server that all HTTP-based APIs share.
 
-``server`` listens on the port, and ``open_connections`` limits the number of clients. A
-``connection`` keeps waiting input in its ``input_queue``, and limits it with ``input_memory``. Its
-``request_reader`` builds each ``request`` with the ``request_parser``, and the handler starts at
-once, in an ``eager_task``. ``dispatcher`` selects the API and calls the ``authenticator``, and
-``output`` writes the response. ``app`` is the base class of the APIs.
+A registration, ``PUT /api/v1/services/orders/instances/a``, takes this path:
+
+1. ``server`` accepts the socket, and creates an ``HttpConnection`` (``connection``).
+2. The connection's ``request_reader`` turns the bytes into a ``Request`` (``request``).
+3. The connection runs ``ApiDispatcher.serve`` (``dispatcher``) in an ``eager_task``. The dispatcher
+   selects an API by the first segment of the path, and authenticates the client.
+4. The API, a subclass of ``HttpApi`` (``app``), finds the route and calls its handler. Here that is
+   ``register`` in ``rest/handlers.py``, which calls ``NodeRegistry.register``.
+5. ``Request.respond`` writes the handler's response to the connection's ``output``.
+
+A cached read needs no task: in step 3, ``ApiDispatcher.at_once`` returns its response.
+
+The *head* of a request or a response is its first line and its headers. A client whose grants
+restrict its reads is served by a *filtered* copy of the API, which has that client's ``ReadView``.
+A connection is *idle* while it neither runs a request nor counts toward a principal's limits. Idle
+connections are closed to make room for new ones (``open_connections``).
 """

@@ -1,9 +1,6 @@
 """The base class of the HTTP-based APIs, and the responses that are sent in several parts.
 
-Each API serves all paths under its prefix and formats errors according to its own protocol. The
-base class implements the request checks and routing that all APIs share.
-
-The response of an API that is not enabled on this node.
+Each API serves all paths under its prefix, and formats errors according to its own protocol.
 """
 
 import asyncio
@@ -37,13 +34,9 @@ class StreamedResponse(Protocol):
     """A response that writes its body in several parts."""
 
     @property
-    def status_code(self) -> int:
-        """The HTTP status code."""
-        ...
+    def status_code(self) -> int: ...
 
-    async def send(self, request: Request) -> None:
-        """Send the response."""
-        ...
+    async def send(self, request: Request) -> None: ...
 
 
 Response = BufferedResponse | StreamedResponse
@@ -58,7 +51,6 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
     status_code: int = 200
 
     async def send(self, request: Request) -> None:
-        """Send the response."""
         size = sum(map(len, self.parts))
         headers = [*self.headers, (b"content-type", self.content_type)]
         if size <= CHUNK_BYTES:
@@ -224,7 +216,7 @@ AnyApi = HttpApi[Any]
 
 
 class DisabledApi(HttpApi[AnyRoute]):
-    """Responds to every request with 501."""
+    """Stands in for an API that is not enabled on this node, and responds with 501."""
 
     def __init__(self, reads: ReadView, message: str) -> None:
         super().__init__(Router[AnyRoute](()), reads)

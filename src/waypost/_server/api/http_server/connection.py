@@ -8,18 +8,9 @@ read about 20% more expensive.
 Responses are sent in request order. The unread part of a request is never parsed as the next
 request. A client that stops reading only delays its own responses.
 
-Terms:
-
-- A *principal* is an authenticated client. Its connections and its memory are limited. A proxy may
-  send the requests of different principals on one connection, so a connection counts toward a
-  principal only from the authentication of a request until its response has been sent.
-- A connection is *idle* while it neither runs a request nor counts toward a principal. Idle
-  connections are closed to make room for new ones.
-- The scheduler gives clients' work a limited *time slice* in each iteration of the event loop. Work
-  that does not fit is *deferred* to a later slice.
-- Deferred work runs in turns by *account*, which is the identity of the request's token, or else
-  the client's network.
-- An *agent* is a Waypost process on a client's machine that forwards that machine's requests.
+A proxy may send the requests of different principals on one connection. A connection therefore
+counts toward a principal's limits only from the authentication of a request until its response
+has been sent.
 """
 
 import asyncio
@@ -75,13 +66,12 @@ If the agent has just sent a request, it learns that the request was not read an
 class HttpConnection(asyncio.Protocol):
     """The server side of one HTTP connection.
 
-    The connection decides when input is parsed, runs the requests, and closes. ``InputQueue`` holds
-    unparsed input, ``RequestReader`` parses it, ``InputMemory`` counts it toward the client's
-    limit, and ``Output`` writes the responses. An ordinary request takes this path:
+    The connection decides when input is parsed, runs the requests, and closes. An ordinary request
+    takes this path:
 
     1. ``data_received`` keeps its bytes until the event loop has read from all sockets.
     2. ``_take_arrived`` passes them to the reader. If they are large, or the time slice is over, or
-       earlier input is waiting, they wait in the input queue until ``_continue`` runs.
+       earlier input is waiting, the reader queues them until ``_continue`` runs.
     3. The reader appends a ``Request`` to ``_requests``, and calls ``process_pending``.
     4. ``process_pending`` passes the first request to the dispatcher.
     5. The request writes its response to ``output`` and calls ``completed``, which removes it.
@@ -500,7 +490,6 @@ class HttpConnection(asyncio.Protocol):
             self.resume_reading()
 
     def pause_reading(self) -> None:
-        """Stop reading from the socket."""
         self._reader.pause_reading()
 
     def resume_reading(self) -> None:

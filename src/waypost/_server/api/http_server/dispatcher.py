@@ -1,21 +1,10 @@
-"""Authenticate HTTP requests and dispatch them to an API by path prefix.
-
-The authentication *mode* is "open" (no token is checked), "mixed" (tokens are checked, but are
-optional) or "enforced" (a token is required). A *principal* is an authenticated client. If its
-grants restrict what it may read, its requests go to a *filtered* copy of the API.
+"""Find out who sent an HTTP request, and pass it to the API for its path.
 
 The connection first offers a request to ``at_once``, which answers cached reads without a task. All
 other requests go to ``serve``.
 
-Find out who sent an HTTP request, and which copy of an API may serve it.
-
-The authentication *mode* is "open" (no token is checked), "mixed" (tokens are checked, but are
-optional) or "enforced" (a token is required). A *principal* is an authenticated client. If its
-grants restrict what it may read, its requests go to a *filtered* copy of the API.
-
-Recover the client's address and scheme from the headers set by trusted proxies.
-
-Recognize the requests of browsers, and explain a refusal to the person who uses one.
+In the authentication mode "open", no token is checked. In "mixed", tokens are checked but optional,
+and in "enforced", they are required.
 """
 
 import logging
@@ -70,26 +59,6 @@ _PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "via")
 log = logging.getLogger("waypost.api.http")
 
 
-def _refusal_page(request: Request, error: WaypostError) -> BufferedResponse | None:
-    """Return an error as a web page, or None unless a browser wants to display the response."""
-    if not request.headers.get("accept", "").startswith(_NAVIGATION):
-        return None
-
-    # The link is relative, so that it also works below the path of a proxy.
-    depth = request.head.raw_path.count(b"/") - 1
-    root = "../" * depth if depth > 0 else "./"
-    page = (
-        '<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">'
-        f"<title>Waypost</title><h1>Waypost</h1><p>{escape(error.message)}</p>"
-        f'<p><a href="{root}">Open the console</a></p></html>'
-    )
-
-    headers = [*headers_of(error), (b"content-security-policy", b"default-src 'none'")]
-    return BufferedResponse.of(
-        page.encode(), status_of(error), b"text/html; charset=utf-8", headers
-    )
-
-
 class _Access(msgspec.Struct, frozen=True):
     """The result of authenticating a request."""
 
@@ -114,7 +83,7 @@ class _FilteredApi(NamedTuple):
 
 
 class Proxies:
-    """The trusted proxy networks, as configured with ``serve --proxy-from``."""
+    """The trusted proxies of ``serve --proxy-from``, whose headers name the real client."""
 
     def __init__(self, networks: Collection[str] = ()) -> None:
         self.networks = [ip_network(network, strict=False) for network in networks]
@@ -461,7 +430,6 @@ class ApiDispatcher:
             api.close()
 
     def abandon(self) -> None:
-        """Cancel all requests in progress."""
         for request in self._in_progress:
             request.cancel()
 
@@ -487,3 +455,23 @@ def _may_continue(request: Request, old: Grants, new: Grants) -> bool:
     # end only for a change to something that a handler checks just once, at its start.
     has_lost_admin = old.admin and not new.admin
     return new.namespace == old.namespace and not has_lost_admin
+
+
+def _refusal_page(request: Request, error: WaypostError) -> BufferedResponse | None:
+    """Return an error as a web page, or None unless a browser wants to display the response."""
+    if not request.headers.get("accept", "").startswith(_NAVIGATION):
+        return None
+
+    # The link is relative, so that it also works below the path of a proxy.
+    depth = request.head.raw_path.count(b"/") - 1
+    root = "../" * depth if depth > 0 else "./"
+    page = (
+        '<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">'
+        f"<title>Waypost</title><h1>Waypost</h1><p>{escape(error.message)}</p>"
+        f'<p><a href="{root}">Open the console</a></p></html>'
+    )
+
+    headers = [*headers_of(error), (b"content-security-policy", b"default-src 'none'")]
+    return BufferedResponse.of(
+        page.encode(), status_of(error), b"text/html; charset=utf-8", headers
+    )

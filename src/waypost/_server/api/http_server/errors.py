@@ -155,7 +155,6 @@ STATUSES: Final[dict[type[WaypostError], int]] = {
 
 
 def status_of(error: WaypostError) -> int:
-    """Return the HTTP status code for an error."""
     return code_of(error, STATUSES)
 
 

@@ -1,10 +1,8 @@
 """The open connections of one HTTP server, and the limits on their number.
 
-Choose the connection that is closed when there are too many idle ones.
-
 The clients behind a proxy or an agent have one address, and a request shows its token only after it
 has arrived. Refusing the newest connection would therefore let a flood lock out every tenant at
-that address. The oldest connection is closed instead, which rarely belongs to an active client.
+that address. The oldest idle connection is closed instead, which rarely has an active client.
 """
 
 import asyncio
@@ -97,9 +95,7 @@ class Closable(Protocol):
     active_at_s: float
 
     @property
-    def idle_group(self) -> str | None:
-        """The network or tenant of an idle connection, or None if the connection is in use."""
-        ...
+    def idle_group(self) -> str | None: ...
 
     def close(self) -> None: ...
 
@@ -128,7 +124,6 @@ class HttpConnections:
         self.is_closing = False
 
     def remove(self, connection: Closable) -> None:
-        """Forget a connection that is closing."""
         self.open.pop(connection, None)
         self.changed.discard(connection)
         self._idle.discard(connection)

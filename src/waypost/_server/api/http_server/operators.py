@@ -1,6 +1,6 @@
 """Serve the operator socket, a Unix socket for local administration.
 
-Only root and the user that runs the node may use the socket. See ``transport.operator_socket`` for
+Only root and the user that runs the node may use the socket. See ``_net/operator_socket.py`` for
 how the socket is created and how its users are identified.
 """
 
@@ -29,8 +29,6 @@ _ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class OperatorServer:
-    """The server for a node's operator socket."""
-
     def __init__(self, node: Node, native_address: str, http: HttpServer | None) -> None:
         self.node = node
         self.http = http

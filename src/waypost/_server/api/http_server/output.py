@@ -51,7 +51,6 @@ class Output:
         """
 
     def attach(self, transport: asyncio.Transport, client_info: ClientInfo) -> None:
-        """Start writing to the transport of a new connection."""
         self._transport = transport
         self._client_info = client_info
 
@@ -74,7 +73,6 @@ class Output:
             self.flush()
 
     def flush(self) -> None:
-        """Send the contents of the outbox."""
         if self._outbox:
             data = self._outbox
             self._outbox = b""
@@ -125,7 +123,6 @@ class Output:
             await self._drained
 
     def pause(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Record that the write buffer is full."""
         if self._drained is None:
             self._drained = loop.create_future()
         self.is_full = True

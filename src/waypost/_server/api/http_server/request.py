@@ -1,7 +1,4 @@
-"""One HTTP request, with the methods that read its body and send its response.
-
-Stop the work for a response when its client disconnects.
-"""
+"""One HTTP request, with the methods that read its body and send its response."""
 
 import asyncio
 from collections.abc import Coroutine, Generator, Hashable, Iterable
@@ -49,7 +46,7 @@ class HttpClient(msgspec.Struct, kw_only=True):
     is_forwarded: bool = False
     """True if this is a copy for one request from a trusted proxy."""
     cached: tuple[object, Any] = None, None
-    """The latest valid credentials and their authentication result, cached by ``Authenticator``."""
+    """The latest valid credentials and their authentication result, cached by ``ApiDispatcher``."""
 
 
 class RequestHead(msgspec.Struct, frozen=True, gc=False):
@@ -240,7 +237,6 @@ class Request(msgspec.Struct, eq=False):
         return path_bytes + query_bytes + header_bytes + self._received_bytes
 
     def feed(self, body: bytes) -> None:
-        """Add a part of the body that has arrived."""
         if self._discards_body:
             return
 
@@ -331,7 +327,6 @@ class Request(msgspec.Struct, eq=False):
         return self._gone_future
 
     def respond(self, response: BufferedResponse) -> None:
-        """Send a complete response."""
         if self._is_gone:
             return
 

@@ -1,13 +1,5 @@
 """Turn the input of one HTTP connection into requests, and refuse invalid or oversized input.
 
-The *head* of a request is its request line and its headers.
-
-Hold the input of one HTTP connection that has been received but cannot be parsed yet.
-
-Count the memory of one HTTP connection's unanswered input toward its client's limit.
-
-Parse the bytes of one connection into request heads and bodies.
-
 Trailers are discarded, as RFC 9110, section 6.5.1, allows.
 """
 
@@ -197,11 +189,16 @@ class _ReadingConnection(Connection, Protocol):
 
 
 class RequestReader:
-    """Parses a connection's input, appends each request to a queue, and has it processed.
+    """The receiving side of a connection, which appends each request to the connection's queue.
 
     ``parse`` feeds the input to the parser, which calls ``head_received``, ``body_received`` and
     ``message_ended`` for each request. A request whose headers were seen before skips the parser,
-    and comes from the ``RepeatedRequests`` cache.
+    and comes from the ``RepeatedRequests`` cache. Input that cannot be parsed yet waits in
+    ``chunks``.
+
+    Input that has no response yet counts toward its client's memory limit. ``count_memory`` is
+    called after each step that may leave input waiting. ``release_memory`` is called when a request
+    starts or ends, because the requests of one connection may come from different identities.
     """
 
     def __init__(
@@ -351,7 +348,6 @@ class RequestReader:
             self.chunks.append(data[at : at + CHUNK_BYTES])
 
     def pause_reading(self) -> None:
-        """Stop reading from the socket."""
         self.is_reading_paused = True
         self._transport.pause_reading()
 

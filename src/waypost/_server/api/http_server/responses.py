@@ -63,14 +63,7 @@ def framed_head(
 ) -> tuple[bytes, bool, bool]:
     """Add the framing headers and the date, and encode a response head.
 
-    Args:
-        status: The status code.
-        handler_headers: The handler's headers.
-        length: The size of the body, or None if it is unknown.
-        method: The request's method.
-        http_version: The request's HTTP version.
-        keeps_alive: Whether the connection may stay open.
-        second: The Unix time in seconds.
+    ``length`` is the size of the body, or None if it is unknown. ``second`` is the Unix time.
 
     Returns:
         The head, whether the connection stays open, and whether the body is chunked.

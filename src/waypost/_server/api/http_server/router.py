@@ -19,8 +19,6 @@ _NO_PATTERNS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class Route(msgspec.Struct, Generic[_Handler], frozen=True):
-    """An HTTP method and path with their handler."""
-
     method: str
     path: str
     handler: _Handler

@@ -1,6 +1,6 @@
 """Handle the native requests that manage the cluster, its access rules and its configuration.
 
-Send a backup over a native connection, one chunk per request.
+Backups and logs are downloaded in chunks, one per request.
 """
 
 import asyncio
@@ -112,18 +112,15 @@ class LogReader:
 def read_log(
     requester: Requester, frame_id: int, body: bytes, reader: LogReader, *, is_access_log: bool
 ) -> None:
-    """Respond with the next chunk of the audit log or the access log."""
     work = partial(reader.read, wire.decode_number(body), is_access_log=is_access_log)
     requester.respond_later(frame_id, wire.PIECE, work)
 
 
 def read_backup(requester: Requester, frame_id: int, body: bytes, backup: Backup) -> None:
-    """Respond with the next chunk of a backup."""
     requester.respond_later(frame_id, wire.PIECE, partial(backup.read, wire.decode_text(body)))
 
 
 def status(requester: Requester, frame_id: int) -> None:
-    """Respond with the status of this node."""
     node_status = requester.features.registry.status(requester.principal)
     requester.connection.send(wire.STATE, frame_id, wire.encode(node_status))
 

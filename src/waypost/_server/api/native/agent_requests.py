@@ -1,9 +1,4 @@
-"""Handle the native requests of agents.
-
-An agent is a process on each machine that serves the local clients and runs their health checks.
-
-The other APIs, as agents reach them through the native port.
-"""
+"""Handle the native requests of agents."""
 
 import asyncio
 from functools import partial
@@ -20,7 +15,7 @@ from waypost.errors import Overloaded
 
 
 class AgentApis(Protocol):
-    """The entry points of other APIs. They raise ``Unavailable`` unless that API is running."""
+    """The other APIs, as agents reach them. An API that is not running raises ``Unavailable``."""
 
     def accept_tunnel(self, api: str, agent: ForwardingAgent, is_tls: bool) -> asyncio.Protocol:
         """Return the protocol for an agent's connection to the extension ``api``."""
@@ -78,7 +73,6 @@ def identify_client(requester: Requester, frame_id: int, body: bytes) -> None:
 
 
 def answer_dns(requester: Requester, frame_id: int, body: bytes, apis: AgentApis) -> None:
-    """Answer a DNS query that an agent has received."""
     query = within_limits(agent_wire.decode_agent_query(body))
     requester.require(wire.AGENT_DNS, RUN_AGENT, query.name)
 

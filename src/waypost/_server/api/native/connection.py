@@ -1,8 +1,7 @@
 """Accept one native connection, pass its frames to ``handler``, and detect a dead client.
 
 The first frame must not exceed ``HANDSHAKE_BYTES_MAX`` and must arrive within ``wire.DEADLINE_MS``.
-It also shows whether the connection belongs to a client, another node or an agent's tunnel. A
-*tunnel* is a connection on which an agent forwards the requests of another API, such as HTTP.
+It also shows whether the connection belongs to a client, another node or an agent's tunnel.
 """
 
 import asyncio
@@ -51,9 +50,7 @@ it. The limit is three intervals, because a busy program may be late.
 class NativeConnection(FramedConnection):
     """The server side of one native-protocol connection.
 
-    Frames are handled only during a *time slice*, the share of an event loop iteration that the
-    scheduler grants to clients. The base class has the state of the flow control. The connection
-    is in one of three states:
+    The base class has the state of the flow control. The connection is in one of three states:
 
     - Normally, ``data_received`` passes the frames to ``_take``, which handles them at once.
     - If the time slice ends, the remaining frames wait in ``_held_back``. ``_resume_soon`` sets
@@ -112,7 +109,6 @@ class NativeConnection(FramedConnection):
         self._node.clients.connected()
 
     def data_received(self, data: bytes) -> None:
-        """Decode the received data and handle every complete frame."""
         if not self._is_open:
             return  # The connection is closing, so further input is ignored.
 
@@ -200,7 +196,6 @@ class NativeConnection(FramedConnection):
     # Receiving
 
     def _take(self, frames: list[Frame]) -> None:
-        """Handle frames until reading is paused or the time slice ends, and hold back the rest."""
         self._is_pipelining = len(frames) > 1  # The responses to several frames share one write.
         remaining = iter(frames)
         take = self.handler.take

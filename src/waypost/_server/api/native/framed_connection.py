@@ -3,9 +3,6 @@
 The connection stops reading while the client is not reading its responses or has too many writes in
 flight, which bounds the memory that one client can use. Such a pause does not count as client
 inactivity.
-
-A write *in flight* is a client's request to change the registry that has no result yet. It has
-nothing to do with the socket's write buffer.
 """
 
 import asyncio
@@ -62,8 +59,7 @@ class FramedConnection(asyncio.Protocol, ABC):
     Reading pauses while any of three conditions holds: the write buffer is full (``is_slow``), a
     task is building a large response (``_is_building``), or too many writes are in flight. Frames
     that have already arrived wait in ``_held_back``. Once no condition holds, ``_resume`` handles
-    those frames in a later time slice (the scheduler's share of an event loop iteration for
-    clients), and reading continues.
+    those frames in a later time slice, and reading continues.
 
     Outgoing frames are either written at once, or collected in ``_outbox`` until ``flush``.
     """
@@ -107,7 +103,6 @@ class FramedConnection(asyncio.Protocol, ABC):
         self._last_buffer_size = 0
         """The size of the write buffer when ``_extend_idle_deadline`` last checked it."""
         self._outbox = bytearray()
-        """The encoded frames that wait for ``flush``."""
         self._is_pipelining = False
         """True if the most recently received chunk contained several requests.
 
@@ -283,7 +278,6 @@ class FramedConnection(asyncio.Protocol, ABC):
             self.flush()
 
     def flush(self) -> None:
-        """Write the buffered frames to the transport."""
         # This is a hot path: one change to a service calls it for every watcher. The usual case
         # therefore calls no helper functions.
         frames = self._outbox
@@ -336,7 +330,6 @@ class FramedConnection(asyncio.Protocol, ABC):
         asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
 
     def close(self) -> None:
-        """Flush the buffered frames and close the connection."""
         self.flush()
         if self.transport is not None:
             self.transport.close()

@@ -42,9 +42,7 @@ _Request = TypeVar("_Request", bound=msgspec.Struct)
 class Requester:
     """The context in which the requests of one connection are handled.
 
-    A *principal* is the identity that the client's token proves. A *view* shows the registry's
-    data, filtered by the principal's permissions. The handshake sets the principal and creates the
-    views, before any read is served.
+    The handshake sets the principal and creates the views, before any read is served.
     """
 
     __slots__ = (
@@ -67,7 +65,6 @@ class Requester:
         self.reads: ReadView
         """The view of the local site."""
         self.reads_across_sites: ReadView
-        """The view of all sites."""
         self.signed_stamp: str | None = None
         """The identity's stamp when this connection last requested a certificate for mutual TLS.
 
@@ -79,7 +76,6 @@ class Requester:
 
     @property
     def address(self) -> str:
-        """The client's IP address."""
         return self.connection.client_info.address
 
     def update_views(self) -> None:

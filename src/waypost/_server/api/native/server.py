@@ -238,7 +238,6 @@ class NativeServer:
                 count -= 1
 
     def shut(self) -> None:
-        """Stop accepting connections."""
         if self._native_port is not None:
             self._native_port.close()
 

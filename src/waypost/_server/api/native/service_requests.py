@@ -1,7 +1,4 @@
-"""Handle the native requests that act on a service or report on its calls.
-
-Providers run the instances of a service, consumers call them, and operators manage them.
-"""
+"""Handle the native requests that act on a service or report on its calls."""
 
 from functools import partial
 from typing import Final

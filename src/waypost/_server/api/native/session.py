@@ -1,11 +1,7 @@
-"""Attach and detach the session of one native-protocol connection.
+"""Attach and detach the session of one native connection.
 
-A *session* keeps a client's instances registered without separate renewals. It ends if the client
-is silent for the session's TTL (its *lease*), or if the connection closes and the client does not
-attach the session again within the *grace period*.
-
-The client chooses the session's *name*. The catalog stores the session under an *id*, which
-``id_of`` derives from the name and the client's identity.
+The client chooses the session's name. The catalog stores the session under an id, which ``id_of``
+derives from the name and the client's identity.
 """
 
 from functools import partial
@@ -58,14 +54,12 @@ class ConnectionSession:
         self.id = ""
         """The id under which the catalog stores the session, or "" if it is not attached."""
         self.name = ""
-        """The name that the client chose for the session."""
         self.attaching = ""
         """The id of the session while its ATTACH request is in progress."""
         self.refusal: WaypostError | None = None
         """The error of the latest ATTACH request, which later registrations also receive."""
 
     def attach(self, frame_id: int, attach: provider_wire.AttachSession) -> None:
-        """Handle an ATTACH request."""
         self.refusal = None
         validate_ttl(attach.ttl_ms)
         if attach.ttl_ms == 0 or not 0 <= attach.grace_ms <= attach.ttl_ms:
@@ -153,13 +147,11 @@ class ConnectionSession:
         connection.send(wire.OUTCOMES, request_id, wire.encode(attached))
 
     def not_attached(self, request_id: int, error: WaypostError) -> None:
-        """Report a failed ATTACH request to the client."""
         self.attaching = ""
         self.refusal = error
         self._handler.failed(request_id, error)
 
     def detach(self, frame_id: int, session: str) -> None:
-        """Handle a DETACH request."""
         session = self.id_of(session)
         if session != self.id or not session:
             raise Invalid(
@@ -250,11 +242,9 @@ class _Attaching:
         self._attach = attach
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """Complete the ATTACH request after its command has been committed."""
         self._session.attached(self._attach, request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Report that the ATTACH request failed, or that its outcome is unknown."""
         self._session.not_attached(request_id, error)
 
 

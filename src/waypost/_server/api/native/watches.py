@@ -1,18 +1,9 @@
-"""Open, authorize and close the watches of one native connection.
+"""Open and authorize the watches of one native connection, and send their updates.
 
-A watch covers one service, or all of them (``ALL``, the empty name). The client *confirms* the
-revisions that it has applied, so that a drain can wait until no client uses the drained instance.
-A principal is *limited* if its grants restrict what it may read.
-
-Send watch updates over a native connection, as frames that carry the watch id.
-
-A watch covers one service, or all of them (``ALL``, the empty name). It starts with a *snapshot* of
-the instances unless it can resume, and continues with changes. A *bookmark* reports a new revision
-without changes. The client *confirms* the revisions that it has applied, which drains wait for.
-
-Send routing rules to a native client, ahead of the events of its watch.
-
-A routing rule says how calls are divided among the instances of a service.
+A watch covers one service, or all of them (``ALL``, the empty name). It starts with a snapshot of
+the instances unless it can resume, and continues with changes. Routing rules go ahead of the events
+that they apply to. The client confirms the revisions that it has applied, so that a drain can wait
+until no client uses the drained instance.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -78,7 +69,6 @@ class _ServiceRuleSender:
         self._reads = reads
         self._service = service
         self.has_sent = False
-        """True once a RULE frame has been sent."""
         self._rule: RoutingRule | None = None
         """The rule in the latest RULE frame, or None if the service had no rule."""
         self._call_settings = msgspec.UNSET if is_resumed else NO_CALL_SETTINGS
@@ -120,7 +110,6 @@ class _AllRulesSender:
         """The services of the current snapshot whose rules have yet to be sent, if any."""
 
     def begin_snapshot(self, services: Iterator[ServiceName]) -> None:
-        """Set the services whose rules ``send_snapshot_part`` sends."""
         self._unsent = services
 
     def send_snapshot_part(self) -> bool:
@@ -270,7 +259,6 @@ class NativeWatch:
         return self._unsent_rows is not None or self.watcher.is_lagging
 
     def send_snapshot(self, revision: int, records: Records) -> None:
-        """Start sending a snapshot of the watched instances."""
         if self._service_rule is not None:
             self._service_rule.send_if_changed(revision)
         self._unsent_rows = _UnsentRows(revision, len(records), records.rows())
@@ -361,8 +349,8 @@ class NativeWatch:
 class NativeWatches:
     """The open watches of one connection, keyed by watch id.
 
-    A client's *request* (``wire.Watch``) opens a *watch* (``NativeWatch``), which sends the frames.
-    The watch's ``watcher`` is its entry in the registry, which supplies the changes.
+    A ``wire.Watch`` request opens a ``NativeWatch``, which sends the frames. The watch's
+    ``watcher`` is its entry in the registry, which supplies the changes.
     """
 
     __slots__ = (
@@ -618,7 +606,7 @@ def _authorize(
 ) -> Grants | None:
     """Check that a watch is allowed. Return the grants that filter it, or None if none do.
 
-    A *partial* watch of all services is never denied. It gets the services that the client may see.
+    A partial watch of all services is never denied. It gets the services that the client may see.
     """
     limited = principal if principal is not None and principal.is_limited else None
     is_partial = service == ALL and (request.partial or _sees_own_namespace(limited))

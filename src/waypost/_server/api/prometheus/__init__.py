@@ -1,1 +1,1 @@
-"""Prometheus HTTP service discovery (``http_sd``)."""
+"""Prometheus HTTP service discovery (``http_sd``), an API on the port of ``http_server``."""

@@ -5,14 +5,11 @@ therefore reported as errors, and an empty list always means that nothing matche
 instances are listed by default, because their metrics are needed most. The ``health`` parameter
 narrows the list.
 
-Render an instance as a target group for Prometheus HTTP service discovery.
-
-Each instance gets its own group, because labels apply to a whole group. Every label starts with
-``__meta_``. Prometheus makes such labels available for relabeling and then drops them, so they only
-reach a time series if the user wants them to. The format requires all values to be strings.
+Each instance gets its own target group, because labels apply to a whole group. Every label starts
+with ``__meta_``. Prometheus makes such labels available for relabeling and then drops them, so they
+only reach a time series if the user wants them to. All values must be strings.
 
 No library is used, because the format is plain JSON and ``prometheus_client`` does not support it.
-
 Source: prometheus.io/docs/prometheus/latest/http_sd.
 """
 
@@ -105,17 +102,13 @@ def _encode_group(row: Row, namespace: str) -> bytes:
 
 
 class PrometheusApi(HttpApi[Route[Handler]]):
-    """The Prometheus service discovery API, mounted under ``/prometheus``."""
-
     def __init__(self, reads: ReadView) -> None:
         super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), reads)
 
     def filtered_for(self, reads: ReadView) -> "PrometheusApi":
-        """Return a new API that only exposes the data visible through ``reads``."""
         return PrometheusApi(reads)
 
     def unknown_route(self, path: str) -> UnknownRoute:
-        """Return an error that names the correct path."""
         return UnknownRoute(
             f"The path {path[:200]!r} does not exist. Point Prometheus's http_sd at {PATH}."
         )

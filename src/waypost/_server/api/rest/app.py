@@ -1,8 +1,7 @@
-"""The REST API.
+"""Pass REST requests to their handlers, and serve the most common one without a task.
 
-The most common request, resolving a service without filters, is served without creating a task. Its
-response is built from encoded bytes that are cached until the service changes. All errors are
-returned as RFC 9457 problem documents.
+That request resolves a service without filters. Its response is built from encoded bytes that are
+cached until the service changes.
 """
 
 import copy
@@ -61,8 +60,6 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
 
 
 class RestApi(HttpApi[Operation]):
-    """The REST API of one node."""
-
     def __init__(self, features: Features, reads: ReadView) -> None:
         streams = [operation for operation in OPERATIONS if operation.is_stream]
         others = [operation for operation in OPERATIONS if not operation.is_stream]
@@ -129,7 +126,6 @@ class RestApi(HttpApi[Operation]):
     def observe(
         self, resource: PathRoutes[Operation] | None, method: str, status: int, started_s: float
     ) -> None:
-        """Record the metrics of a request."""
         route = "(unknown)" if resource is None else resource.path
         if resource is None or method not in resource.methods:
             method = "(other)"
@@ -220,13 +216,11 @@ class RestApi(HttpApi[Operation]):
         return _call_handler(route, call, request.body)
 
     def unknown_route(self, path: str) -> WaypostError:
-        """Return an error that points to the OpenAPI document."""
         return UnknownRoute(
             f"The path {path[:200]!r} does not exist. See /openapi.json for the available paths."
         )
 
     def error_response(self, error: Exception) -> BufferedResponse:
-        """Return the error as a problem document."""
         return error_response(error)
 
     def close(self) -> None:

@@ -2,9 +2,6 @@
 
 Request bodies reject unknown fields, so that typos are reported. Their values are validated by
 ``waypost.model``. The limits in ``extra_json_schema`` only appear in ``/openapi.json``.
-
-An *incarnation* is a number that distinguishes the processes that register the same instance id.
-A *revision* is a position in the registry's sequence of changes.
 """
 
 from typing import Annotated, Final, Literal
@@ -113,15 +110,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return round(self.ttl * 1000)
 
     def instance(self, service: str, instance_id: str) -> Instance:
-        """Convert the registration to an ``Instance``, which the registry still has to validate.
-
-        Args:
-            service: The service name, which is not part of the registration body.
-            instance_id: The instance id, which is not part of the registration body.
-
-        Raises:
-            Invalid: A field that only this API has is invalid.
-        """
+        """Validate the fields that only this API has. The registry validates the result."""
         instance = Instance(
             service=service,
             id=instance_id,
@@ -150,7 +139,6 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     incarnation: Incarnation = 0
 
     def check(self) -> None:
-        """Raise ``Invalid`` if a field is invalid."""
         validate_why(self.why)
         check_incarnation(self.incarnation)
 
@@ -199,7 +187,6 @@ class RegisterItem(
     """The id of the instance, which is unique within the service."""
 
     def check(self) -> None:
-        """Raise ``Invalid`` if a field is invalid."""
         validate_instance(self.instance(self.service, self.id))
         validate_why(self.why)
         self.own_checks()
@@ -213,7 +200,6 @@ class _InstanceItem(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     incarnation: Incarnation = 0
 
     def check(self) -> None:
-        """Raise ``Invalid`` if a field is invalid."""
         validate_service(self.service)
         validate_instance_id(self.id)
         check_incarnation(self.incarnation)
@@ -256,7 +242,6 @@ class SetHealthItem(
     why: Why = ""
 
     def check(self) -> None:
-        """Raise ``Invalid`` if a field is invalid."""
         super().check()
         validate_why(self.why)
 
@@ -441,7 +426,6 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
 
 
 def check_incarnation(incarnation: int) -> None:
-    """Raise ``Invalid`` if the incarnation is out of range."""
     if not 0 <= incarnation <= INCARNATION_MAX:
         raise Invalid(
             f"The incarnation is {incarnation}, but must be between 0 and {INCARNATION_MAX}. Use "

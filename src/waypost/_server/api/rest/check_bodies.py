@@ -266,7 +266,6 @@ class ChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def check_view(state: CheckState) -> CheckView:
-    """Convert a check's state to its JSON representation."""
     check = state.check
     return CheckView(
         id=check.id,

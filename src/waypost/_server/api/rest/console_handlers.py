@@ -1,7 +1,4 @@
-"""Handlers for the web console's static files and its diagnostic and admin endpoints.
-
-The handler of the search route.
-"""
+"""The handlers for the web console's static files, and for the diagnostic data that it shows."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -136,7 +133,6 @@ def _packed_library(name: str) -> bytes:
 
 
 async def page(call: Call) -> Response:
-    """Return the console's HTML page."""
     return await file_response(call.request, call.file)
 
 
@@ -160,7 +156,6 @@ async def file_response(request: Request, name: str) -> BufferedResponse:
 
 
 async def console_file(call: Call) -> Response:
-    """Return a script or style sheet of the console."""
     return await page(call)
 
 

@@ -1,8 +1,4 @@
-"""The handlers of the REST operations.
-
-Handlers contain no registry logic. Each parses the request, calls a registry operation and encodes
-the result. ``app`` converts the errors they raise to problem documents.
-"""
+"""The handlers for instances, services, health checks and the node."""
 
 import asyncio
 from collections.abc import Mapping
@@ -80,7 +76,6 @@ _STARTED_AT_ONCE: Final = 100
 
 
 async def register(call: Call, body: Registration) -> Response:
-    """Register an instance, or update an existing registration."""
     instance = body.instance(call.name, call.id)
     done = await call.registry.register(
         instance,
@@ -104,7 +99,6 @@ async def register(call: Call, body: Registration) -> Response:
 
 
 async def renew(call: Call) -> Response:
-    """Renew an instance's lease."""
     incarnation = incarnation_of(call) if call.request.query_string else 0
     revision = await call.registry.renew(call.service, call.id, incarnation, call.sender)
     warnings = call.state.address_tests.take_warnings(call.service, call.id)
@@ -112,7 +106,6 @@ async def renew(call: Call) -> Response:
 
 
 async def set_health(call: Call, body: HealthReport) -> Response:
-    """Set an instance's health."""
     body.check()
     revision = await call.registry.set_health(
         call.service, call.id, body.health, body.why, body.incarnation
@@ -152,7 +145,6 @@ def _drain_report(drained: Drained, warning: str = "") -> Response:
 
 
 async def deregister(call: Call) -> Response:
-    """Deregister an instance."""
     revision = await call.registry.deregister(call.service, call.id, incarnation_of(call))
     return json_response(Done(revision))
 
@@ -186,7 +178,6 @@ async def batch(call: Call, body: Batch) -> Response:
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
-    """Apply one item of a batch."""
     registry = call.registry
     service = call.service_of(item.service)
 
@@ -234,7 +225,6 @@ def incarnation_of(call: Call) -> int:
 
 
 async def list_services(call: Call) -> Response:
-    """Return a summary of every service."""
     listed = await call.reads.at_site(call.query.one("site")).list_from()
     views = [
         ServiceView(
@@ -385,12 +375,10 @@ async def watch(call: Call) -> EventStream:
 
 
 async def status(call: Call) -> Response:
-    """Return the status of this node."""
     return json_response(call.registry.status())
 
 
 async def snapshot(call: Call) -> BackupStream:
-    """Stream a backup of the whole registry."""
     backups = call.registry.backups
     backups.admit()
     consistency: Consistency = call.query.choice("consistency", CONSISTENCIES, "default")
@@ -399,7 +387,6 @@ async def snapshot(call: Call) -> BackupStream:
 
 
 async def healthz(call: Call) -> Response:  # noqa: ARG001
-    """Report that the process is alive."""
     return json_response(Alive())
 
 
@@ -423,7 +410,6 @@ async def metrics(call: Call) -> Response:
 
 
 async def openapi(call: Call) -> Response:
-    """Return the OpenAPI document."""
     return BufferedResponse(200, _JSON, await asyncio.to_thread(call.state.openapi))
 
 
@@ -460,13 +446,11 @@ async def put_check(call: Call, body: CheckBody) -> Response:
 
 
 async def drop_check(call: Call) -> Response:
-    """Remove a health check."""
     _validate_incarnation(call)
     return json_response(Done(await call.features.checks.drop(call.service, call.id, call.check)))
 
 
 async def report_check(call: Call, body: CheckReport) -> Response:
-    """Record a reported result for a health check."""
     _validate_incarnation(call)
     revision = await call.features.checks.report(
         call.service, call.id, call.check, body.status, body.output
@@ -475,7 +459,6 @@ async def report_check(call: Call, body: CheckReport) -> Response:
 
 
 async def list_checks(call: Call) -> Response:
-    """Return the health checks of an instance."""
     call.reads.record(call.service, call.id)  # This raises an error if the instance is unknown.
     states = call.reads.catalog.checks.own((call.service, call.id))
     response = ChecksResponse(revision=call.reads.revision, checks=list(map(check_view, states)))
@@ -483,7 +466,6 @@ async def list_checks(call: Call) -> Response:
 
 
 async def show_check(call: Call) -> Response:
-    """Return one health check with its latest result."""
     call.reads.record(call.service, call.id)  # This raises an error if the instance is unknown.
     for state in call.reads.catalog.checks.own((call.service, call.id)):
         if state.check.id == call.check:

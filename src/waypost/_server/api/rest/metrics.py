@@ -1,6 +1,4 @@
-"""REST request metrics.
-
-The Prometheus text format.
+"""Count the REST requests, and render all metrics of a node in the Prometheus text format.
 
 prometheus-client is not used, because it validates every name again for each sample. That makes a
 scrape of 2,000 services several times as expensive.
@@ -30,7 +28,6 @@ election.
 
 
 async def exposition(metrics: Iterable[Metric]) -> bytes:
-    """Render metrics in the Prometheus text format."""
     texts: list[bytes] = []
     for family in metrics:
         name = family.name
@@ -81,14 +78,12 @@ class HttpMetrics:
 
     def __init__(self) -> None:
         self._requests = defaultdict[tuple[str, str, int], int](int)
-        """The number of requests for each route, method and status."""
         self._latencies = defaultdict[str, list[int]](lambda: [0] * (len(BUCKETS_S) + 1))
         """The number of requests per bucket for each route. The extra bucket has no upper bound."""
         self._seconds = defaultdict[str, float](float)
         """The sum of the latencies for each route."""
 
     def observe(self, route: str, method: str, status: int, seconds: float) -> None:
-        """Record one request."""
         self._requests[route, method, status] += 1
         self._latencies[route][bisect_left(BUCKETS_S, seconds)] += 1
         self._seconds[route] += seconds

@@ -17,7 +17,7 @@ from waypost._server.api.http_server.router import Route
 from waypost._server.api.rest.bodies import ChangeEvent
 from waypost._server.api.rest.call import PATH_PARAMETERS, Handler
 from waypost._server.api.rest.errors import PROBLEM_TYPE, Problem
-from waypost._server.api.rest.streams import CONTENT_TYPE as SNAPSHOT_TYPE
+from waypost._server.api.rest.streams import SNAPSHOT_TYPE
 
 _DESCRIPTIONS: Final = {
     200: "The request succeeded.",

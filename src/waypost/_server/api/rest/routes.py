@@ -40,7 +40,7 @@ from waypost._server.api.rest.check_bodies import CheckBody, CheckReport, Checks
 from waypost._server.api.rest.field_types import SERVICE_SCHEMA
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Access, Operation, Parameter
-from waypost._server.api.rest.streams import CONTENT_TYPE as SNAPSHOT_TYPE
+from waypost._server.api.rest.streams import SNAPSHOT_TYPE
 from waypost._server.catalog.instances.registrations import INCARNATION_MAX
 from waypost._server.features.diagnostics.dependencies import Graph, SampledCalls
 from waypost._server.features.diagnostics.history import Releases

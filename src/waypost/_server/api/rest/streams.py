@@ -1,21 +1,17 @@
-"""Serve watches as server-sent events (WHATWG HTML, section 9.2).
+"""The responses that are streamed: watches and backups.
 
-Each write waits until the previous write has reached the socket, and the registry's feed coalesces
-the changes that occur in the meantime. A client that stops reading therefore costs one 64 KiB chunk
-plus the kernel's buffers, and the kernel drops its connection after ``server.UNREAD_MS``.
+A watch uses server-sent events (WHATWG HTML, section 9.2). Each write waits until the previous one
+has reached the socket, and the registry's feed coalesces the changes that occur in the meantime. A
+client that stops reading therefore costs one 64 KiB chunk plus the kernel's buffers, and the kernel
+drops its connection after ``server.UNREAD_MS``.
 
 Some events have a revision as their ``id``, which means that the client now has everything up to
 that revision. A client that reconnects with the id in ``Last-Event-ID``, as browsers do
 automatically, receives only the changes that it missed.
 
-An instance's *role* is its part in routing, such as "serving", and can depend on the other
-instances. For example, a fallback instance starts to serve when the last preferred instance is
-removed. A batch of changes is therefore followed by an event for each such *reassigned* instance.
-
-Stream a snapshot of the registry as an HTTP response.
-
-The snapshot reflects a single revision, however slowly the client reads, and streaming stops if the
-client disconnects. The file ends with a SHA-256 checksum, so truncated downloads are detected.
+An instance's role in routing, such as "serving", can depend on the other instances. For example, a
+fallback instance starts to serve when the last preferred instance is removed. A batch of changes is
+therefore followed by an event for each such *reassigned* instance.
 """
 
 import asyncio
@@ -38,7 +34,7 @@ from waypost._server.runtime.chunking import CHUNK_BYTES, batches, pause
 from waypost.errors import Denied, Overloaded
 from waypost.model import Change, Revision, Role, ServiceName
 
-CONTENT_TYPE: Final = "application/vnd.waypost.snapshot"
+SNAPSHOT_TYPE: Final = "application/vnd.waypost.snapshot"
 
 log = logging.getLogger("waypost.api.http")
 
@@ -61,39 +57,6 @@ _Roles = Mapping[ServiceName, ServiceRoles]
 _encode = msgspec.json.Encoder().encode
 
 
-class BackupStream:
-    """A response that streams one snapshot."""
-
-    status_code: int = 200
-
-    def __init__(self, backups: Backups, revision: int, chunks: Iterator[bytes]) -> None:
-        self._backups = backups
-        self._revision = revision
-        self._chunks = chunks
-
-    async def send(self, request: Request) -> None:
-        """Send the snapshot, stopping early if the client disconnects."""
-        self._backups.open += 1
-        try:
-            await run_until_disconnect(self._write(request), request)
-        finally:
-            self._backups.open -= 1
-            self._chunks = iter(())  # Dropping the iterator releases the catalog snapshot.
-
-    async def _write(self, request: Request) -> None:
-        headers = [
-            (b"content-type", CONTENT_TYPE.encode()),
-            (b"cache-control", b"no-store"),
-            (b"waypost-revision", str(self._revision).encode()),
-        ]
-        request.start_response(self.status_code, headers)
-
-        for chunk in self._chunks:
-            await request.write(chunk)
-            await asyncio.sleep(0)  # Yield to the event loop between chunks.
-        request.end_response()
-
-
 class EventStreams:
     """State shared by all event streams of a node."""
 
@@ -101,7 +64,6 @@ class EventStreams:
         self.roles = roles
         """A cache of the roles of the watched services."""
         self.open = 0
-        """The number of open streams."""
         self.closing = asyncio.Event()
         """Set when the server stops."""
         self._latest_changes: list[Change] = []
@@ -121,7 +83,6 @@ class EventStreams:
         return self._latest_events
 
     def admit(self) -> None:
-        """Raise ``Overloaded`` if the stream limit has been reached."""
         if self.open >= STREAMS_MAX:
             raise Overloaded(
                 f"This node has reached its limit of {self.open} event streams. Use another node, "
@@ -333,3 +294,39 @@ def _encode_change(change: Change, roles: _Roles, event_id: Revision | None) -> 
 
 def _bookmark(revision: Revision) -> bytes:
     return b'event: bookmark\nid: %d\ndata: {"revision":%d}\n\n' % (revision, revision)
+
+
+class BackupStream:
+    """A response that streams a snapshot of one revision, however slowly the client reads.
+
+    The file ends with a SHA-256 checksum, so a truncated download is detected.
+    """
+
+    status_code: int = 200
+
+    def __init__(self, backups: Backups, revision: int, chunks: Iterator[bytes]) -> None:
+        self._backups = backups
+        self._revision = revision
+        self._chunks = chunks
+
+    async def send(self, request: Request) -> None:
+        """Send the snapshot, stopping early if the client disconnects."""
+        self._backups.open += 1
+        try:
+            await run_until_disconnect(self._write(request), request)
+        finally:
+            self._backups.open -= 1
+            self._chunks = iter(())  # Dropping the iterator releases the catalog snapshot.
+
+    async def _write(self, request: Request) -> None:
+        headers = [
+            (b"content-type", SNAPSHOT_TYPE.encode()),
+            (b"cache-control", b"no-store"),
+            (b"waypost-revision", str(self._revision).encode()),
+        ]
+        request.start_response(self.status_code, headers)
+
+        for chunk in self._chunks:
+            await request.write(chunk)
+            await asyncio.sleep(0)  # Yield to the event loop between chunks.
+        request.end_response()

@@ -1,9 +1,4 @@
-"""Handlers for the traffic splits of services.
-
-Handlers for the rollout of a service.
-
-The handler for the traffic reports of gateways and of programs in other languages.
-"""
+"""The handlers that steer and report traffic: splits, rollouts, overrides and reports."""
 
 from typing import Annotated, Literal, get_args
 
@@ -164,9 +159,6 @@ async def undo_drain(call: Call) -> Response:
 async def _override(
     call: Call, values: OperatorValues, *, reset: tuple[OverrideField, ...]
 ) -> Response:
-    """Change an instance's override, the values that an operator sets in place of the provider's.
-
-    The ``reset`` fields are cleared, and then the given ``values`` are set.
-    """
+    """Clear the ``reset`` fields of an instance's override, and then set the given ``values``."""
     revision = await call.features.overrides.change(call.service, call.id, values, reset)
     return json_response(Done(revision))
