@@ -1,12 +1,25 @@
-"""Calls by service name, for any client library.
+"""Calls by service name, for any client library and for the proxy.
 
-``service_names`` decides which URLs name a service, and ``balancer`` finds the ``route`` to that
-service and its ``settings``. ``loops`` runs the attempts of a ``call``. After a failure,
-``failover`` gets the next step from ``_balance.retries``. ``open_body`` follows a streamed
-response, and ``refusals`` recognizes requests that a server has turned away. ``report`` explains a
-call, and ``recorder`` fills in that report and the ``access_log``.
+A *call* is one request to a service. It makes one or more *attempts*, each at one instance. An
+*adapter* only sends an attempt with its library, and classifies that library's errors. The adapters
+are in ``integrations`` and ``_proxy``, and everything else is decided here. A *route* is the state
+that all of a process's calls to one service share.
 
-An adapter in ``integrations`` only sends a request to one instance, and classifies its library's
-errors, through the methods in ``adapter``. ``kept_result`` holds what a failed call returns or
-raises. ``instance_pools`` has the connections, within the process's ``connection_budget``.
+The call ``GET http://orders/items`` takes this way:
+
+1. The adapter asks the ``router`` of the user's ``Balancer`` whether the host names a service, and
+   gets its ``route``. The first call starts a watch, and later ones read only memory.
+2. The adapter creates its subclass of ``call.BalancedCall``, whose ``run`` carries out *steps*: an
+   instance to try, a ``Wait``, or a ``Return``, which gives up. The service's pool in ``_balance``
+   picks the first instance.
+3. The adapter's ``send`` makes the attempt, over a connection from ``instance_pools``.
+4. After a failure, ``failover`` gets the next step from the pure rules in ``_balance.retries``.
+5. The attempt lasts until its response body ends, which ``open_body`` follows.
+
+The result of an attempt is described in three ways, each for another reader:
+
+- Its *outcome*, such as "overloaded", tells the pool what to learn about the instance.
+- Its *status*, such as "503" or "reset", is counted in the traffic report for the registry. The
+  status of a success is "".
+- The *kind* of a failure, such as "refused", tells the retry rules whether to try again.
 """

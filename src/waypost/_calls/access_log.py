@@ -148,7 +148,6 @@ class AccessEntry:
         self._attempts[-1].outcome = self.success if is_success else status
 
     def forget(self) -> None:
-        """Remove the current attempt from the line."""
         self._attempts.pop()
 
     def hold(self) -> None:
@@ -228,7 +227,6 @@ class _Writer:
             multiprocessing.Finalize(None, self.flush, exitpriority=0)
 
     def put(self, work: Callable[[], object]) -> None:
-        """Queue some work. A finalizer may call this method."""
         if self._queue.qsize() < QUEUED_MAX:
             self._queue.put(work)
         else:
@@ -285,5 +283,4 @@ def read_variable() -> None:
 read_variable()
 _writer: Final = _Writer()
 flush: Final = _writer.flush
-"""Wait briefly until the queued lines have been written."""
 atexit.register(flush)

@@ -1,9 +1,6 @@
-"""The interface through which a call inspects a library's request, responses and errors.
+"""The methods through which a call inspects a library's request, responses and errors.
 
-``BalancedCall`` picks the instances and decides on retries in the same way for every library. It
-inherits from ``CallAdapter``, and its subclass for each library implements the methods here.
-
-Recognizes the attempts that a server has turned away before its application saw the request.
+``BalancedCall`` inherits from ``CallAdapter``, and its subclass for each library implements them.
 """
 
 import ssl
@@ -48,8 +45,6 @@ def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: i
 
 
 class CallAdapter(ABC, Generic[_R]):
-    """Describes one call of a client library whose responses have the type ``_R``."""
-
     method: str
     settings: EffectiveSettings
     """The call's settings. ``BalancedCall`` assigns this attribute and ``method``."""
@@ -89,7 +84,6 @@ class CallAdapter(ABC, Generic[_R]):
         return method, self.target()
 
     def body(self) -> Any:
-        """Return the value of ``CallRequest.body``."""
         return None
 
     def may_repeat(self) -> bool:
@@ -124,8 +118,7 @@ class CallAdapter(ABC, Generic[_R]):
     # The errors
 
     @abstractmethod
-    def classify(self, error: Exception) -> Outcome:
-        """Return the outcome of an attempt that raised an exception."""
+    def classify(self, error: Exception) -> Outcome: ...
 
     @abstractmethod
     def is_timeout(self, error: Exception) -> bool:

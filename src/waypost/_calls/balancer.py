@@ -1,4 +1,4 @@
-"""Load-balancing settings, and the registry clients and routes that a process shares."""
+"""The public ``Balancer``, which validates a caller's own settings and passes them to a router."""
 
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING

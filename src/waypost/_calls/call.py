@@ -1,32 +1,14 @@
-"""One call to a service: its first pick, and the outcome of each attempt.
+"""One call to a service: its steps, the outcome of each attempt, and the loops that run it.
 
 Invariants:
 
-- Every attempt that is started is also ended. It lasts until its response body ends.
+- Every attempt that is started is also ended. The loops therefore catch every exception. After a
+  cancellation or a ``KeyboardInterrupt``, the next step is a ``Return``, which raises it again.
 - The call returns the response of one of its attempts, or raises the client library's error.
-
-The result of an attempt is described in three ways, each for another reader:
-
-- Its ``outcome``, such as "overloaded", tells the pool what to learn about the instance.
-- Its ``status``, such as "503" or "reset", is counted in the traffic report for the registry. The
-  status of a success is "".
-- The ``kind`` of a failure, such as "refused", tells the retry rules whether to try again.
+- The loops, ``SyncCall.run`` and ``AsyncCall.run``, decide nothing.
 
 This code runs between network waits, when CPU caches are cold and each function call costs about a
 microsecond. A successful first attempt therefore avoids function calls where it can.
-
-The result that the caller gets if its call fails, and the notes that explain an error.
-
-The blocking and the async loop, which carry out the steps of a call and decide nothing.
-
-There are three kinds of step:
-
-- A ``TrackedEndpoint`` is the instance for the next attempt.
-- A ``Wait`` is a pause, after which the call decides again.
-- A ``Return`` ends the call, and ``result`` returns its latest response or raises its error.
-
-The loops catch every exception of an attempt, so that the attempt is always ended. After a
-cancellation or a ``KeyboardInterrupt``, the next step is a ``Return``, which raises it again.
 """
 
 import time
@@ -120,13 +102,11 @@ class BalancedCall(CallAdapter[_R]):
     reasons.
     """
     needs_finish = True
-    """Whether ``finish`` has any work to do."""
     tried: tuple[str, ...] = ()
     """The id of the instance of each attempt so far."""
     _long_poll_until_s = 0.0
     """The time until which the call may be a long poll, or 0 if the request states no deadline."""
     _failover: Failover | None = None
-    """The state of the retries, which ``failover`` creates on its first use."""
     _recorder: CallRecorder | None = None
     """The call's report and access log entry, or None if nobody has asked for either."""
     kept_result: _R | BaseException | None = None
@@ -231,7 +211,6 @@ class BalancedCall(CallAdapter[_R]):
         return safer if safer.instance.version == version else picked
 
     def _without_tls(self) -> frozenset[InstanceId]:
-        """Return the instances that the call avoids because it needs TLS and they lack it."""
         return self.route.ids_without_tls() if self.needs_tls else frozenset()
 
     def last_resorts(self) -> frozenset[InstanceId]:
@@ -308,7 +287,6 @@ class BalancedCall(CallAdapter[_R]):
         return self._failover
 
     def result(self) -> _R:
-        """Return the response or raise the error of a call that has failed."""
         assert self.kept_result is not None
         if isinstance(self.kept_result, BaseException):
             raise self.kept_result
@@ -328,7 +306,6 @@ class BalancedCall(CallAdapter[_R]):
 
     @property
     def has_others(self) -> bool:
-        """Whether the service has more instances than the call has made attempts."""
         return len(self.route.service.pool.serving) > len(self.tried)
 
     @property
@@ -355,7 +332,7 @@ class BalancedCall(CallAdapter[_R]):
         return waited_s >= PATIENCE_S and self.route.service.pool.is_slow(waited_s * 1e9)
 
     def begin(self, endpoint: TrackedEndpoint) -> StartedCall:
-        """Record the start of an attempt, and return the record with which it must be ended."""
+        """Start an attempt. The result must be passed to one of the methods that end it."""
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._recorder is not None:
@@ -486,7 +463,6 @@ class BalancedCall(CallAdapter[_R]):
         return None
 
     def _after_misdirected(self, started: StartedCall, response: _R) -> Step | None:
-        """Handle the response of a server that belongs to another service."""
         if not self.can_resend:
             return self._after_failure_code(started, response, MISDIRECTED, "failed_after_sending")
 
@@ -618,8 +594,6 @@ class BalancedCall(CallAdapter[_R]):
 
 
 class SyncCall(BalancedCall[_R]):
-    """A call through a blocking client library."""
-
     @abstractmethod
     def send(self, endpoint: TrackedEndpoint) -> _R:
         """Send the request to one instance, within ``limit_s`` and ``connect_s``."""
@@ -666,11 +640,9 @@ class AsyncCall(BalancedCall[_R]):
     """A call through a client library for asyncio or Trio."""
 
     @abstractmethod
-    async def send(self, endpoint: TrackedEndpoint) -> _R:
-        """Send the request to one instance, within ``limit_s`` and ``connect_s``."""
+    async def send(self, endpoint: TrackedEndpoint) -> _R: ...
 
-    async def discard(self, response: _R) -> None:
-        """Close a response that the caller will not get."""
+    async def discard(self, response: _R) -> None: ...
 
     async def run(self) -> _R:
         try:
@@ -723,7 +695,6 @@ def _is_from_other_service(instance: Instance, response: Any) -> bool:
 
 
 def _why_misdirected(instance: Instance) -> str:
-    """Return the error message for a response that ``_is_from_other_service``."""
     return (
         f"The server at {join_host_port(instance.host, instance.port)} is not "
         f"{instance.service!r}, or its program is down, so it has rejected the call. Check its "

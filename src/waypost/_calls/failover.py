@@ -31,7 +31,6 @@ from waypost.errors import NoInstance
 from waypost.model import InstanceId
 
 Step = TrackedEndpoint | Wait | Return
-"""The instance for the next attempt, or another decision."""
 _NO_IDS: Final = frozenset[InstanceId]()
 
 
@@ -47,7 +46,6 @@ class Failover:
         waits_for_first_instance: bool,
     ) -> None:
         self._waits_for_first_instance = waits_for_first_instance
-        """Whether the call also waits for a service that has never had an instance."""
         self._route = route
         self.state = state
         self._key = key
@@ -59,10 +57,8 @@ class Failover:
         self._has_retried_status = False
         """Whether the call has already made a retry after a status such as 503."""
         self._wait_began_s: float | None = None
-        """The time at which this call first waited for an instance."""
 
     def add(self, started: StartedCall, failure: Failure) -> None:
-        """Record a failed attempt."""
         self.state.failures.append(failure)
         self._tried_ports[started.endpoint] = started.instance.port
         self._sent_attempt = None if failure.kind in UNSENT_KINDS else started
@@ -103,7 +99,6 @@ class Failover:
         return decision
 
     def _is_untried(self, endpoint: TrackedEndpoint) -> bool:
-        """Return True if the call has not tried an instance, or only on a previous port."""
         return self._tried_ports.get(endpoint) != endpoint.instance.port
 
     def _tried_ids(self, untried: list[TrackedEndpoint]) -> set[InstanceId]:

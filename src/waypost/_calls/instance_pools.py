@@ -105,8 +105,6 @@ It is a plain tuple because every request builds one, and it is only used as a k
 
 
 class _Entry(Generic[_P]):
-    """One pool, with the target for which it was made and its latest use."""
-
     def __init__(
         self, pool: _P, endpoint: TrackedEndpoint, target: _Target, destination: Destination
     ) -> None:
@@ -133,7 +131,6 @@ class _ServicePools(Generic[_P]):
         self.last_near_peak_s = 0.0
 
     def reset_old_peak(self, in_flight: int, cutoff_s: float) -> None:
-        """Reset the peak to ``in_flight`` if the service was last near it before ``cutoff_s``."""
         if self.last_near_peak_s < cutoff_s:
             self.peak_in_flight = in_flight
 
@@ -162,8 +159,6 @@ class _Shortcut(Generic[_P]):
 
 
 class InstancePools(Generic[_P]):
-    """A connection pool of type ``_P`` for each instance and destination."""
-
     def __init__(
         self,
         make: Callable[[Instance, Destination], _P],

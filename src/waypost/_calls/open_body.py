@@ -1,11 +1,11 @@
-"""Follows a response body that the caller reads, because an attempt lasts until its body ends.
+"""Follows a response body or a WebSocket, because an attempt lasts until that ends.
 
 The end of an attempt is recorded in up to four places:
 
-- The *pool* balances the load. It gets the outcome, and the time spent waiting for the instance.
-- The *traffic report* goes to the registry. It counts the outcome, the status and the latency.
-- The *attempt report* describes the attempt to the application. It gets the error, if any.
-- The *access log* gets the status. The call's entry in it is written when the body has ended.
+- The pool gets the outcome, and the time spent waiting for the instance.
+- The traffic report counts the outcome, the status and the latency.
+- The ``AttemptReport`` gets the error, if any.
+- The access log gets the status. The call's line is written when the body has ended.
 
 Invariants:
 
@@ -13,13 +13,6 @@ Invariants:
 - Ending it neither locks the pool nor logs. The libraries close responses in finalizers, which can
   run in any thread, even in the middle of an update of the pool. The outcome is therefore queued,
   and the next call to the service passes it to the pool. The traffic report counts it at once.
-
-Follows a WebSocket, whose first close frame says how the attempt has ended.
-
-The client libraries have no hook for that, and some report a lost connection and a normal close
-with the same code. This module therefore reads the frame headers on the connection.
-
-Source: RFC 6455, section 5.2.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
@@ -137,7 +130,6 @@ class OpenBody:
         """The attempt until it ends. ``pop`` is atomic, so only one thread can end it."""
         self._began_ns = started.began_ns
         self._headers_ns = monotonic_ns() - started.began_ns
-        """The time that the response headers took to arrive."""
         self._waited_ns = self._headers_ns
         """The time spent waiting for the instance, without the caller's pauses between reads."""
         if outcome == "success":  # Let the traffic report count a long stream before it ends.
@@ -160,13 +152,11 @@ class OpenBody:
         return part
 
     def chunks(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
-        """Yield all chunks of the body, and then end the attempt."""
         while (chunk := self.read(lambda: next(chunks, None))) is not None:
             yield chunk
         self.close()
 
     async def async_chunks(self, chunks: AsyncIterator[bytes]) -> AsyncGenerator[bytes]:
-        """Yield all chunks of an asynchronous body, and then end the attempt."""
         try:
             while True:
                 began_ns = monotonic_ns()
@@ -259,18 +249,11 @@ class OpenBody:
         self._end(outcome or outcome_of_error(status), status, self._waited_ns)
 
     def _report_error(self, error: str) -> None:
-        """Put an error into the attempt report, unless the attempt has already ended."""
         if self._open and self._report is not None:
             self._report.error = error
 
     def _end(self, ending: _Ending, status: str, waited_ns: int | None) -> None:
-        """End the attempt, unless it has already ended.
-
-        Args:
-            ending: How the attempt has ended.
-            status: The status for the traffic report and the access log.
-            waited_ns: The time spent waiting for the instance, or None if it was not measured.
-        """
+        """End the attempt, unless it has ended. ``waited_ns`` is None if it was not measured."""
         try:
             started = self._open.pop()
         except IndexError:
@@ -304,7 +287,6 @@ class OpenBody:
 
 
 def is_websocket(status: int, headers: Mapping[str, str]) -> bool:
-    """Return True if a response begins a WebSocket."""
     return status == 101 and headers.get("Upgrade", "").lower() == "websocket"
 
 
@@ -315,7 +297,6 @@ class Frames:
         self.close_code: int | None = None
         self.has_unanswered_ping = False
         self._head = b""
-        """The start of a frame whose header is incomplete."""
         self._bytes_to_skip = 0
         """The number of bytes of the current payload that have yet to arrive."""
 
@@ -357,7 +338,11 @@ class Frames:
 
 
 class OpenWebSocket:
-    """Ends an attempt at the first of the events that end its WebSocket."""
+    """Ends an attempt at the first close frame of its WebSocket, or when the connection ends.
+
+    The client libraries have no hook for that, and some report a lost connection and a normal close
+    with the same code. This class therefore reads the frame headers (RFC 6455, section 5.2).
+    """
 
     def __init__(self, body: OpenBody) -> None:
         self._body = body
@@ -385,7 +370,7 @@ class OpenWebSocket:
 
 
 class SocketProxy:
-    """The base of a wrapper around a library's object that carries a WebSocket's bytes."""
+    """Stands in for a library's object ``_target``, and shows its bytes to an ``OpenWebSocket``."""
 
     def __init__(self, target: Any, socket: OpenWebSocket) -> None:
         self._target = target

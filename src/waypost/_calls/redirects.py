@@ -1,10 +1,7 @@
-"""The rules that decide when a call uses TLS, and that correct the URLs of redirects.
-
-An attempt uses TLS if the URL requires it or the instance declares it. The certificate is
-verified with the caller's own settings, for the name that the caller used.
+"""Corrects the URLs of redirects.
 
 An instance may see another scheme or host name than its caller used, and write those into a
-redirect. ``as_called`` and ``with_scheme`` restore the caller's.
+redirect. These functions restore the caller's.
 """
 
 from contextlib import suppress

@@ -1,11 +1,8 @@
 """Reports that show which instances a call considered and tried, and what the outcome was.
 
 A report lists every instance and is expensive to build. Reports are therefore only built if
-``explain``, an observer or debug logging is active.
-
-Fills in the two optional records of a call: its ``CallReport`` and its access log entry.
-
-Usually nobody has asked for either, and the call has no recorder.
+``explain``, an observer or debug logging is active. A call has a ``CallRecorder`` only if it has a
+report or a line in the access log.
 """
 
 from collections.abc import Callable, Generator
@@ -133,13 +130,12 @@ class CallRecorder:
             self.entry.success = status
 
     def end_attempt(self, started: StartedCall, error: str, logged_status: str) -> None:
-        """End the attempt in both records. The strings are empty for a success."""
+        """End the attempt in the report and the log. The strings are empty for a success."""
         self.complete_attempt_report(started, error)
         if self.entry is not None:
             self.entry.end(logged_status)
 
     def complete_attempt_report(self, started: StartedCall, error: str) -> AttemptReport | None:
-        """Complete and return the latest attempt's report, if the call has a report."""
         if self.report is None:
             return None
         attempt = self.report.attempts[-1]

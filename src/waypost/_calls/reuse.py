@@ -82,7 +82,6 @@ def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[
 
 
 def _learn_keep_alive(endpoint: TrackedEndpoint, idle_s: float) -> None:
-    """Record that an instance has kept a connection open for ``idle_s``."""
     # Round down, because timeouts are whole seconds, and gunicorn applies them up to a second late.
     proven_s = floor(idle_s - _MARGIN_S)
     endpoint.keep_alive_s = max(endpoint.keep_alive_s, proven_s)
@@ -107,7 +106,6 @@ class Reuse:
 
     @property
     def is_distrusted(self) -> bool:
-        """Whether the server is known to close connections after chunked responses."""
         return monotonic() < self._distrusted_until_s
 
     def note_closed(self) -> None:
@@ -122,7 +120,6 @@ class Reuse:
         return not self.is_distrusted
 
     async def allows_async(self, content_type: str, is_closed: Callable[[], object]) -> bool:
-        """Decide like ``allows``, but without blocking the event loop."""
         for pause_s in self._watch(content_type, is_closed):
             await any_loop.sleep(pause_s)
         return not self.is_distrusted

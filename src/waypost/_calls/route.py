@@ -1,4 +1,4 @@
-"""The state that all of a process's calls to one service share.
+"""The route to a service: the result of its lookup, and the limits on its retries and waits.
 
 Threads update it without a lock, because a lost update affects only one call.
 """
@@ -36,8 +36,6 @@ def resolves_in_dns(host: str) -> bool:
 
 
 class Route:
-    """A service, with the result of its lookup and the limits on its retries and waits."""
-
     def __init__(self, service: LiveService) -> None:
         self.service = service
         self.has_had_instances = False
@@ -50,7 +48,6 @@ class Route:
         The DNS lookup is done only if the service has no instances.
         """
         self.error: WaypostError | None = None
-        """The error that prevented loading the service, if any."""
         self.next_lookup_at_s = 0.0
         """The time from which a service without instances is looked up again."""
         self.budget = RetryBudget(monotonic())
@@ -79,7 +76,6 @@ class Route:
         self.next_lookup_at_s = inf if self.is_in_dns else monotonic() + LOOKUP_LASTS_S
 
     async def catch_up(self, time_left_s: float = 0.0) -> None:
-        """Wait for ``Freshness.catch_up``, on asyncio or on Trio."""
         if any_loop.asyncio_loop() is not None:
             await self.service.freshness.catch_up(time_left_s)
         else:

@@ -1,4 +1,4 @@
-"""The rules that decide which URLs name a service. Every adapter uses them.
+"""Decides which URLs name a service, and finds their routes. Every adapter uses these rules.
 
 The host of a URL is either a service or an *ordinary host*, which is called without Waypost.
 
@@ -16,9 +16,8 @@ The host of a URL is either a service or an *ordinary host*, which is called wit
 The case of a host and a trailing dot make no difference, and a scheme's default port is the same as
 no port (RFC 9110, section 4.2.3).
 
-A *route* is the state that the calls to one service share. A *candidate* is a service and a tag
-that a host may refer to. For example, ``v2.orders.service.consul`` has two: the service
-"v2.orders", and "orders" with the tag "v2".
+A *candidate* is a service and a tag that a host may refer to. For example,
+``v2.orders.service.consul`` has two: the service "v2.orders", and "orders" with the tag "v2".
 """
 
 import os
@@ -169,7 +168,6 @@ class CallRouter:
         )
 
     def settings_for(self, service: LiveService) -> EffectiveSettings:
-        """Return the current settings for a call to a service."""
         declared = service.live_view.calls
         settings = self._settings.get(declared)
         if settings is None:
@@ -219,7 +217,6 @@ class CallRouter:
     async def find_async(
         self, host: str, port: int | None = None, scheme: str = "http"
     ) -> Route | None:
-        """Return the route for a URL like ``find``, but without blocking the event loop."""
         route = self.routes.get(host) if port is None else None
         if route is None:
             lookup = self._find_cached(host, port, scheme)
@@ -247,7 +244,6 @@ class CallRouter:
         return None
 
     def _find_cached_with_port(self, host: str, port: int) -> _Lookup:
-        """Do the work of ``_find_cached`` for a host with a port other than the default."""
         if not self._is_short_name(host):
             return None
 
@@ -257,7 +253,6 @@ class CallRouter:
         return self.routes.get(key) or partial(self._look_up_with_port, host, port)
 
     def _find_cached_by_name(self, host: str) -> _Lookup:
-        """Do the work of ``_find_cached`` for a host that has no cached route."""
         candidates = self.candidates(host)
         if not candidates:
             return None
@@ -283,7 +278,6 @@ class CallRouter:
         return candidates_of(host, self._client().cache.names.only_site)
 
     def _is_explicit(self, host: str) -> bool:
-        """Return True if the host can only be a service name."""
         return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
     def _may_name_site(self, host: str) -> bool:
@@ -394,7 +388,6 @@ class CallRouter:
         return None if is_ordinary else route
 
     def _remember_ordinary(self, key: str, until_s: float) -> None:
-        """Record that a "host:port" is not a service."""
         if len(self._ordinary_until_s) >= _ORDINARY_MAX:
             self._ordinary_until_s.clear()
         self._ordinary_until_s[key] = until_s
@@ -434,7 +427,6 @@ def _set_guess(route: Route, *, is_guess: bool) -> None:
 
 
 def _needs_loading(route: Route) -> bool:
-    """Return True if a service has no instances, and its previous lookup has expired."""
     return not route.service.records and monotonic() >= route.next_lookup_at_s
 
 

@@ -17,8 +17,6 @@ _EXPONENT_MAX: Final = 16
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
-    """The parameters of an exponential backoff."""
-
     base_ms: int
     """The first delay, before jitter is applied."""
     cap_ms: int

@@ -76,7 +76,7 @@ class Connection(asyncio.Protocol, ABC):
 
     transport: asyncio.Transport
     label: Any = None
-    """A value of the connection's owner, which passes to a protocol that replaces this one."""
+    """Any value of the connection's user, which passes to a protocol that replaces this one."""
 
     def __init__(self, open_connections: Connections) -> None:
         self.open_connections = open_connections
@@ -130,7 +130,6 @@ class Connection(asyncio.Protocol, ABC):
                     self.data_received(data)
 
     def _plain_socket(self) -> socket.socket | None:
-        """Return the socket, unless the connection has TLS."""
         info = self.transport.get_extra_info
         return None if info(TCP_TRANSPORT) else info("socket")
 

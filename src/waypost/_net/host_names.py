@@ -56,7 +56,6 @@ class _Name:
         The result is independent of ``lookup``, because it stays available during the next lookup.
         """
         self.until_s = 0.0
-        """The time at which the result must be refreshed."""
         self.lookup: Literal["idle", "queued", "running"] = "idle"
         """The state of the next lookup, which is "queued" until it gets a thread."""
         self.waiting: set[asyncio.Future[None]] = set()
@@ -89,8 +88,7 @@ class LookupPolicy:
     def done(self, host: str) -> None:
         """Record that a result of ``pop`` no longer needs a thread."""
 
-    def use(self, host: str) -> None:
-        """Record a request for a name."""
+    def use(self, host: str) -> None: ...
 
     def retained(self) -> Container[str]:
         """Return the names that stay in the cache, which must be far fewer than ``NAMES_MAX``."""
@@ -337,7 +335,6 @@ def address_family(host: str) -> socket.AddressFamily:
 
 @name_cache(NAMES_MAX)
 def is_ip_address(host: str) -> bool:
-    """Return True if ``host`` is an IP address, which needs no lookup."""
     if not host[:1].isdigit() and ":" not in host:
         return False
     try:

@@ -17,7 +17,6 @@ def url_host(host: str) -> str:
 
 
 def join_host_port(host: str, port: int) -> str:
-    """Format a host and a port as ``host:port`` or ``[host]:port``."""
     return f"{url_host(host)}:{port}"
 
 

@@ -58,8 +58,6 @@ def message(field: int, encoded: bytes) -> bytes:
 
 
 class FieldValues:
-    """The decoded fields of a message, accessed by field number."""
-
     __slots__ = ("_integers", "_octets")
 
     def __init__(self, encoded: bytes, fields_max: int = -1) -> None:

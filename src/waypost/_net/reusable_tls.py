@@ -1,7 +1,7 @@
 """A TLS connection to an inbound proxy that carries one connection of a program after another.
 
-Each such connection is a *use*. The handshake begins the first one. Both sides then send frames,
-which start with a number of four bytes, in network order:
+The handshake begins the first use. Both sides then send frames, which start with a number of four
+bytes, in network order:
 
 - 0 ends the sender's output, like a half-close.
 - 0xFFFFFFFF begins another use. Only the client sends it, after both sides have ended their output.
@@ -50,7 +50,6 @@ class ReusableTls(Connection):
     """
 
     spare_s_max: float
-    """How long a spare stays open."""
     _first: asyncio.Protocol
     """The protocol of the first use, from ``start`` until ``connection_made``."""
 
@@ -211,7 +210,6 @@ class ReusableTls(Connection):
             self.transport.abort()
 
     def _end_input(self) -> None:
-        """Handle the end of the peer's direction."""
         # The use may have paused reading. It gets no more data, so read on to notice a reset.
         self._tls.resume_reading()
 

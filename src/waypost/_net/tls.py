@@ -1,14 +1,13 @@
-"""A TLS transport on top of a TCP transport.
+"""A TLS transport on top of a TCP transport, its contexts, and the first bytes of a handshake.
 
 asyncio's own TLS transport holds a 256 KB buffer per connection, and allocates two more for every
 read. That is most of the memory of a client, and a third of the CPU time of an idle one. It also
 sends no alert for a refused certificate, and loses a response after a half-close.
 
 The context must forbid renegotiation, as TLS 1.3 does, so that no write has to wait for a read.
+
 The protocol's ``eof_received`` is called only after the peer's ``close_notify``, which is the TLS
 message that marks the regular end of its output.
-
-Recognizes the first bytes of a TLS connection.
 """
 
 import _ssl
@@ -195,7 +194,6 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
     @property
     def peer_certificate(self) -> dict[str, Any]:
-        """The fields of the peer's verified certificate."""
         return self._tls.getpeercert() or {}
 
     def take_over(self, tcp: asyncio.Transport, received: bytes) -> None:
@@ -363,6 +361,5 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self._protocol.resume_writing()
 
     def _send(self) -> None:
-        """Write the encrypted output that waits to the TCP connection."""
         if self._outgoing.pending and not self._tcp.is_closing():
             self._tcp.write(self._outgoing.read())

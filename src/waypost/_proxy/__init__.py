@@ -1,9 +1,9 @@
-"""The local proxy, which gives programs in any language the balancer of ``_calls``.
+"""The two proxies, which serve programs in any language.
 
-The proxy is an adapter, so it has no rule for balancing or retries. Its connections are those of
-``_net``.
+The ``outbound`` proxy balances a program's calls to other services, and ``server`` runs it on a
+thread. It is an adapter of ``_calls``, so it has no rule for balancing or retries. The ``inbound``
+proxy ends mutual TLS in front of a program. The connections of both are those of ``_net``.
 
-``server`` accepts the connections to the ports of ``outbound``, which chooses the instances.
-``forward`` joins a caller's HTTP stream to that of an instance, and ``blame`` decides which of them
-has caused a failure. TCP connections and upgraded HTTP connections go through a ``tunnel``.
+``forward`` joins a caller's HTTP stream to that of an instance, ``blame`` decides which side has
+caused an early end, and ``errors`` has the responses that a proxy makes by itself.
 """

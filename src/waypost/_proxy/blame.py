@@ -34,15 +34,12 @@ class Ending(NamedTuple):
     upload_idle_s: float = 0.0
     """The time since the latest part of the request was sent."""
     is_half_closed: bool = False
-    """Whether the caller has closed its sending side."""
     had_slow_caller: bool = False
     """Whether the response has ever had to wait for the caller."""
     may_pause: bool = False
     """Whether silence is normal, as in an event stream or a gRPC stream that only a caller ends."""
     is_malformed: bool = False
-    """Whether the instance has sent an invalid response."""
     has_expired: bool = False
-    """Whether the call's own deadline has passed."""
     has_message: bool = False
     """Whether a gRPC response has had any data after its head."""
 

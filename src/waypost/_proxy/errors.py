@@ -1,11 +1,6 @@
-"""The proxy's own errors. Their types and statuses are from RFC 9209, section 2.3.
+"""The proxy's own errors: their responses, and how they are logged.
 
-Logs the errors of a proxy's event loop.
-
-Keeps the details of the proxy's errors from the visitors of a site.
-
-An error names instances, services and identities. A *visitor*, whose request has come through
-``--allow-host``, gets only the status and a reference to a line in the log.
+Their types and statuses are from RFC 9209, section 2.3.
 """
 
 import asyncio
@@ -175,7 +170,6 @@ def timeout_error(seconds: float, limit: str) -> ProxyError:
 
 
 def connect_error(error: OSError, to: Destination) -> ProxyError:
-    """Describe a connection to an instance that could not be opened."""
     kind, fix = _kind_and_fix(error, to)
     if to.mutual_tls is not None and kind.startswith("tls_"):
         fix = CHECK_CLOCKS
@@ -184,7 +178,6 @@ def connect_error(error: OSError, to: Destination) -> ProxyError:
 
 
 def _kind_and_fix(error: OSError, to: Destination) -> tuple[str, str]:
-    """Return the type of a failure to connect, and the advice for it."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return "tls_certificate_error", (
             f"The instance needs a certificate for {to.name}. Pass its CA with --upstream-ca, or "
@@ -210,7 +203,6 @@ def _kind_and_fix(error: OSError, to: Destination) -> tuple[str, str]:
 
 
 def _reason_of(error: OSError, kind: str) -> str:
-    """Return the cause of a failure to connect, in a few words."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_message.rstrip(".")
     if kind == "http_upgrade_failed":
@@ -223,7 +215,10 @@ def _reason_of(error: OSError, kind: str) -> str:
 
 
 class VisitorErrors:
-    """Logs the errors of one upstream's visitors.
+    """Keeps the details of one upstream's errors from the visitors of a site.
+
+    An error names instances, services and identities. A *visitor*, whose request has come through
+    ``--allow-host``, gets only the status and a reference to a line in the log.
 
     Every reference leads to a line, although visitors must not be able to flood the log. Equal
     errors therefore share a line, and those above the limit get the latest one of their type.

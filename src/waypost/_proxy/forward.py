@@ -2,8 +2,7 @@
 
     caller's stream <-> Forwarder <-> Attempt <-> instance's stream
 
-A stream delivers its message in *parts*, which have the head, some data, or the end. Each request
-has one ``Forwarder``, which receives the parts of the request (the *upload*). Each instance that is
+Each request has one ``Forwarder``, which receives its parts (the *upload*). Each instance that is
 tried has one ``Attempt``, which receives the parts of the response (the *download*).
 
 1. The head of the request arrives, and the ``Handler`` starts a ``Call``.
@@ -13,12 +12,8 @@ tried has one ``Attempt``, which receives the parts of the response (the *downlo
    If the retries fail, it may respond with an earlier attempt's complete response, such as a 503.
 
 The forwarder keeps a small request body, so that the next attempt can send it again. An instance
-may respond before it has read the whole request, so the upload can outlast the download.
-
-The tunnels that report the outcome of their call when their connections end.
-
-A tunnel copies bytes between the calling program (``client``) and an instance (``server``). Its
-``open_body`` is the balancer's record of the call, which stays open until the tunnel ends it.
+may respond before it has read the whole request, so the upload can outlast the download. After an
+upgrade, a ``CallTunnel`` takes over both connections.
 """
 
 import asyncio
@@ -60,7 +55,10 @@ _H = TypeVar("_H", bound=Head)
 
 
 class CallTunnel(Tunnel):
-    """A tunnel that has failed if the server resets it while the client still sends."""
+    """A tunnel from a caller (``client``) to an instance (``server``), which ends an attempt.
+
+    The attempt has failed if the server resets the tunnel while the client still sends.
+    """
 
     def __init__(self, client: TunnelEnd, server: TunnelEnd, open_body: OpenBody) -> None:
         super().__init__(client, server)
@@ -169,7 +167,6 @@ class Forwarder:
         self._task: asyncio.Task[None] | None = None
         self._has_response = False
         self._has_sent_continue = False
-        """Whether the caller has received the status 100."""
 
     # The events of the caller's stream
 
@@ -222,12 +219,10 @@ class Forwarder:
 
     @property
     def is_replayable(self) -> bool:
-        """Whether the body so far is small enough to be kept for another attempt."""
         return self.size <= self.kept_bytes_max
 
     @property
     def body(self) -> bytes:
-        """The part of the request's body that is kept."""
         return b"".join(self._body)
 
     def send(self, attempt: "Attempt") -> None:
@@ -375,7 +370,6 @@ class Attempt:
         """The time at which the latest part of an unfinished response arrived."""
         self.has_whole_response = False
         self._had_slow_caller = False
-        """Whether the download has ever had to wait for the caller."""
 
     @property
     def headers(self) -> dict[str, str]:
@@ -384,14 +378,12 @@ class Attempt:
 
     @property
     def upload(self) -> Upload:
-        """The state of the request's body: complete, or the side for which it waits."""
         if self.forwarder.has_whole_upload:
             return "complete"
         is_held_up = self.forwarder.awaits_continue or self.instance.is_full
         return "waits_for_instance" if is_held_up else "waits_for_caller"
 
     def describe_ending(self, by: Side) -> Ending:
-        """Return the facts from which ``cause_of`` decides why this attempt has ended early."""
         return Ending(
             by,
             has_response=self.response is not None,
@@ -482,7 +474,6 @@ class Attempt:
         """Do nothing, because an instance that closes ends its stream."""
 
     def _switch_protocols(self, response: Response) -> None:
-        """Send the response to an upgrade, and join both connections in a tunnel."""
         caller = self.forwarder.caller
         self.forwarder.detach()
         assert self.open_body is not None

@@ -1,8 +1,6 @@
 """Helpers for the patches that let client libraries call hosts that end in ".waypost".
 
-An *adapter* balances the calls of one library, such as httpx. It turns a call to a service into one
-or more *attempts*, each of which goes to one instance. A *patch* makes the library use the adapter
-without a change to the program. The patches follow these rules:
+The patches follow these rules:
 
 - A patch replaces a method of a class, so it also reaches existing clients and subclasses. The
   method is one that runs again for each redirect.

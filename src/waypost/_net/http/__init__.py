@@ -1,10 +1,15 @@
-"""HTTP messages and connections.
+"""HTTP messages and connections, for both sides of HTTP/1.1 and HTTP/2.
 
-``stream`` is the interface to one request and its response, and knows no version of HTTP.
-``h1_server`` and ``h1_client`` provide streams on HTTP/1.1 connections. Without I/O, ``h1_codec``
-writes their bytes, and ``h1_requests`` and ``h1_responses`` read them with ``h1_parts``.
-``h2_server`` and ``h2_client`` provide streams on HTTP/2 connections, on top of ``h2_connection``
-and ``h2_stream``. ``grpc`` has the formats that gRPC adds to HTTP.
+A *stream* is one request and its response, on a connection of any version. A message begins with
+its *head*, which is the first line and the headers. It travels in *parts*, each of which holds what
+one read has delivered: the head, some data, or the end. A stream sends one message, and passes the
+parts of the other to its *receiver*. ``stream`` has that interface, and knows no version of HTTP.
 
-The registry's own HTTP server shares only ``request_parser``.
+- In HTTP/1.1, ``h1_server`` or ``h1_client`` passes each read to ``h1_parsers``, and delivers the
+  resulting parts to the current stream's receiver. ``h1_codec`` encodes the parts that it sends.
+- In HTTP/2, ``h2_connection`` does both for many streams at once. Its subclasses ``h2_server`` and
+  ``h2_client`` add what depends on the role.
+
+``grpc`` and ``connect`` have the formats that those protocols add to HTTP. The registry's own HTTP
+server shares only ``request_parser``.
 """

@@ -1,8 +1,5 @@
 """The client's side of an HTTP/1.1 connection, which carries one stream at a time.
 
-A *stream* is one request with its response. Both travel in *parts*, each of which holds the data of
-one read, and the stream's *receiver* handles the parts of the response (see ``stream``).
-
 A connection is reusable only if its request and its response have both ended, and no further byte
 has arrived.
 """
@@ -35,7 +32,6 @@ class Http1Client(BatchedConnection):
         self.stream: _Stream | None = None
         self.reader = ResponseReader()
         self.received_s = monotonic()
-        """The time of the latest input."""
         self._parts = deque[Part[Http1Response]]()
         """The input that has been parsed, and waits for ``deliver``."""
 

@@ -1,8 +1,5 @@
 """The heads of HTTP/1.1 messages (RFC 9112), and the functions that encode messages as bytes.
 
-A *head* is the first line and the headers of a message. A *part* is the piece of a message that one
-read has delivered (see ``stream.Part``). ``h1_requests`` and ``h1_responses`` parse messages.
-
 The parsers drop the headers that describe the connection, such as ``Transfer-Encoding``, and the
 encoders frame each body themselves. A peer therefore cannot disagree with a proxy about where a
 forwarded message ends.

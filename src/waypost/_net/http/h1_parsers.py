@@ -1,29 +1,16 @@
-"""Assembles the callbacks of the HTTP/1.1 parser into parts, for requests and for responses.
+"""Parses the HTTP/1.1 requests or responses of a connection into parts (RFC 9112), without I/O.
 
-A *head* is the first line and the headers of a message. A *part* is the piece of a message that one
-read has delivered (see ``stream.Part``). *Hop-by-hop* headers describe one connection and are not
-forwarded. All other headers are *end-to-end*.
-
-Parses the HTTP/1.1 requests of a connection (RFC 9112), without I/O.
-
-The parser is llhttp, the C library behind ``httptools``. A *head* is the first line and the headers
-of a message. A *part* is the piece of a message that one read has delivered (see ``stream.Part``).
+The parser is llhttp, the C library behind ``httptools``. Hop-by-hop headers describe one connection
+and are not forwarded, so the ``PartCollector`` keeps them apart from the end-to-end headers.
 
 An *upgrade offer* is a request that asks to switch to another protocol, such as WebSocket. llhttp
-stops after the head of an offer. It calls ``on_headers_complete``, and the base class then calls
-``_after_upgrade_offer`` with the remaining input. There are two cases:
+stops after the head of an offer. It calls ``on_headers_complete``, and ``BaseRequestParser`` then
+calls ``_after_upgrade_offer`` with the remaining input. There are two cases:
 
 - The offer is supported, and becomes a request. Only its response shows whether the input after it
   is HTTP, so that input is stored unparsed until then.
 - The offer is not supported, such as one of HTTP/2. The base class rebuilds the head with
   ``_take_lines_without_upgrade``, and it is parsed again as an ordinary request.
-
-Parses the HTTP/1.1 responses of a connection (RFC 9112), without I/O.
-
-The parser is llhttp, the C library behind ``httptools``. A *head* is the first line and the headers
-of a message. A *part* is the piece of a message that one read has delivered (see ``stream.Part``).
-A ``PartCollector`` builds the parts. It keeps the hop-by-hop headers, which describe only this
-connection, apart from the others in ``per_hop``.
 """
 
 import re
@@ -120,7 +107,6 @@ class PartCollector(Generic[_H]):
         self.repeats = {}
 
     def forget_headers(self) -> None:
-        """Discard the headers or trailers that have been collected."""
         self.headers = []
         self.by_name = {}
         self.per_hop = {}
@@ -226,7 +212,6 @@ class RequestReader(BaseRequestParser):
         self.unparsed = b""
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
-        """Return the parts that this input completes."""
         if self._has_pending_offer:
             self.unparsed += data
             return []
@@ -345,7 +330,6 @@ class RequestReader(BaseRequestParser):
         self._collector.on_message_complete()
 
     def _fail(self, why: str) -> None:
-        """Set ``error``, unless an earlier call has set it."""
         self.error = self.error or why
 
     def _may_upgrade(self) -> bool:
@@ -364,10 +348,6 @@ class RequestReader(BaseRequestParser):
         return super()._after_upgrade_offer(rest)
 
     def _take_lines_without_upgrade(self) -> list[bytes]:
-        """Return the header lines other than ``Upgrade``, and forget the current head.
-
-        The base class calls this method to rebuild the head of an unsupported offer.
-        """
         collector = self._collector
         self._url = b""
         collector.per_hop.pop(b"upgrade", None)
@@ -424,7 +404,6 @@ class ResponseReader:
         self._unanswered.append((method, offers_upgrade))
 
     def read(self, data: bytes) -> list[Part[Http1Response]]:
-        """Return the parts that this input completes."""
         collector = self._collector
         if self._has_switched:
             return [Part(None, data)]

@@ -1,11 +1,7 @@
 """The server's side of an HTTP/1.1 connection, whose requests become streams one after another.
 
-A *stream* is one request with its response. Both travel in *parts*, each of which holds the data of
-one read, and the stream's *receiver* handles the parts of the request (see ``stream``). A client
-*half-closes* if it ends its output but still waits for the response.
-
-Waypost's proxies use this module for their callers, so a receiver usually forwards the request over
-another connection.
+A client *half-closes* if it ends its output but still waits for the response. Waypost's proxies use
+this module for their callers, so a receiver usually forwards the request over another connection.
 """
 
 import asyncio
@@ -340,7 +336,6 @@ class _Stream:
         return self._connection.is_full
 
     def send(self, part: Part[Response]) -> None:
-        """Write a part of the response, unless the stream has ended."""
         connection = self._connection
         response = part.head
         data = b""

@@ -1,20 +1,12 @@
-"""The frames, the flow control and the limits that both sides of HTTP/2 share (RFC 9113).
+"""The streams, the flow control and the limits that both sides of HTTP/2 share (RFC 9113).
 
 nghttp2 validates the frames and the messages, and ends a connection that floods it with resets,
 pings, settings or empty frames. Its wrapper ``ngh2`` stays inside the ``h2_*`` modules, which are
 imported only when a connection needs them.
 
-A *head* is the headers that begin a request or a response.
-
 A *window* is the number of bytes that a peer may still send, on one stream or on the connection.
-A connection always reads. A stream pauses its peer by withholding window updates, so it holds at
-most one window of data and never delays another stream.
-
-One request and its response on an HTTP/2 connection.
-
-The stream implements the interface in ``stream``: it sends *parts* of one message, and delivers the
-parts of the other message to its *receiver*. Its *window* is the number of bytes that the peer may
-still send. The stream returns delivered bytes to the window only while the receiver wants more.
+A connection always reads. A stream returns delivered bytes to its window only while its receiver
+wants more, so it holds at most one window of data and never delays another stream.
 """
 
 import asyncio
@@ -137,7 +129,6 @@ class Http2Stream:
         self.may_send_body = True
         """False for the response to a HEAD request."""
         self.is_full = False
-        """Whether the sender must wait, because too much of its data is unsent."""
         self.is_sent = False
         """Whether this side has sent the last part of its message."""
 
@@ -254,7 +245,6 @@ class Http2Stream:
             self._connection.write_soon()
 
     def refuse(self) -> bool:
-        """Tell the client that it may repeat its request. Return True, as HTTP/2 supports this."""
         self.reset_code = ErrorCode.REFUSED_STREAM
         self.abort()
         return True
@@ -310,13 +300,9 @@ class Http2Connection(BatchedConnection):
         self.http2 = ngh2.Connection(role, _CONFIGURATION)
         self.streams: dict[int, Http2Stream] = {}
         self.changed: dict[Http2Stream, None] = {}
-        """The streams that have something to deliver."""
         self.full_streams: dict[Http2Stream, None] = {}
-        """The streams whose sender waits, because too much of their data is unsent."""
         self.recheck_after_write: dict[Http2Stream, None] = {}
-        """The full streams that may no longer be full after the next write."""
         self.error: StreamError | None = None
-        """The reason why the connection has ended."""
         self.will_write = False
         """Whether a call of ``write`` is scheduled."""
         self.charged_bytes = 0

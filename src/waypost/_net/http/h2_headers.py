@@ -4,21 +4,16 @@ nghttp2 cannot decode a name or a value of more than 64 KiB. It then loses the c
 that all streams share. ``HeaderFilter`` therefore replaces such a string with ``TOO_LONG`` before
 nghttp2 sees it.
 
-A *header block* is the compressed form of a head or of trailers (see ``hpack``). It is sent as one
-HEADERS frame, and any number of CONTINUATION frames. A frame holds at most 16 KiB, so only a block
-of several frames can have a string that is too long.
+A *header block* is a head or trailers, compressed with HPACK. It is a sequence of entries. Each
+starts with a few bits for its kind and an integer, and has up to two strings, each after its
+length. A block is sent as one HEADERS frame, and any number of CONTINUATION frames. A frame holds
+at most 16 KiB, so only a block of several frames can have a string that is too long.
 
-Source: RFC 9113, sections 4.1, 6.2 and 6.10.
+Both peers keep a dynamic table with 4 KiB of recent headers, and their tables must stay equal.
+Adding a header that does not fit empties the table. Neither a long string nor ``TOO_LONG`` fits, so
+the replacement has the same effect on the table as the original.
 
-Replaces the names and values that are too long for nghttp2 in a compressed header block.
-
-HPACK (RFC 7541, sections 4.4, 5 and 6) compresses the headers of HTTP/2. A *header block* is a
-sequence of entries. Each starts with a few bits for its kind and an integer, and has up to two
-strings. A string is its length followed by its bytes.
-
-Both peers keep a *dynamic table* with 4 KiB of recent headers, and their tables must stay equal.
-Adding a header that does not fit empties the table. Neither a long string nor its replacement
-``TOO_LONG`` fits, so the replacement has the same effect on the table as the original.
+Sources: RFC 9113, sections 4.1, 6.2 and 6.10, and RFC 7541, sections 4.4, 5 and 6.
 """
 
 import sys
@@ -291,7 +286,6 @@ def _replace_long_strings(frames: bytes) -> bytes | None:
 
 
 def _payload_length(frames: bytes | bytearray, start: int) -> int:
-    """Return the length of the payload of the frame that begins at ``start``."""
     return int.from_bytes(frames[start : start + _LENGTH_BYTES])
 
 

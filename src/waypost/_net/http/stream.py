@@ -1,8 +1,8 @@
-"""One request and its response, on a connection of any HTTP version.
+"""The interface of a stream, and the messages that it carries.
 
 Framing, keep-alive and the way to abort belong to the connection. A message therefore has no
-hop-by-hop headers. It travels in parts, each of which holds the data of one read, so that
-forwarding a short message takes one call and one write.
+hop-by-hop headers. A part can hold a whole message, so that forwarding a short one takes one call
+and one write.
 """
 
 import re
@@ -147,7 +147,7 @@ class Stream(Protocol[_Out_contra, _In]):
     """
 
     receiver: Receiver[_In]
-    """The owner of a new stream sets this attribute first."""
+    """The code that gets a new stream sets this attribute first."""
 
     @property
     def is_full(self) -> bool:

@@ -1,7 +1,15 @@
 """The inbound proxy, which ends mutual TLS in front of a program and copies bytes to it.
 
-``server`` has the listener and the certificate, and ``admission`` knows who may call. ``caller``
-reads the start of a connection with ``first_bytes``, and passes TLS on to ``tls_caller``. Both use
-``entrance``, which connects a caller to the ``program``, or explains a refusal with ``refusals``.
-``peers`` remembers the recent callers. See ``design/mtls.md``.
+It needs two things from the registry: a certificate, and an *admission*, which lists the identities
+that may call the service. If the admission is not enforced, every other caller is admitted too. A
+*stamp* is a value in a caller's certificate. The admission has the current stamp of each identity,
+so a certificate with another one counts as revoked. An *open path* is one that anyone may request
+with GET, even while mutual TLS is enforced.
+
+1. ``server`` accepts a connection.
+2. ``caller`` reads its first bytes, and completes the TLS handshake if they begin one.
+3. ``admission`` decides whether the caller may connect, and reports it to the registry.
+4. ``entrance`` joins the caller to the ``program``, or refuses it in its own protocol.
+
+See ``design/mtls.md``.
 """

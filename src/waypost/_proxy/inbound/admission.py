@@ -3,18 +3,9 @@
 The proxy polls the registry, so a registry node keeps no state that a failover could lose. During
 an outage, the last admission stays valid. It is cached on disk, so the proxy can even restart then.
 
-This module uses these terms:
-
-- An admission is the registry's list of the identities that may call the service. If it is not
-  enforced, the proxy also admits every other caller.
-- A stamp is a value in a caller's certificate. The admission has the current stamp of each
-  identity, so a certificate with another stamp counts as revoked.
-- A poll sends a report with the recent callers and the digest of the admission that the proxy
-  applies. The response is a new admission, or None if the admission has not changed.
-
-The callers of an inbound proxy, and the list of recent ones that it reports to the registry.
-
-The reports show an operator whom the enforcement of mutual TLS would cut off.
+A poll sends the digest of the admission that the proxy applies, and the recent callers, which show
+an operator whom enforcement would cut off. The response is a new admission, or None if it has not
+changed.
 """
 
 import asyncio
@@ -63,7 +54,6 @@ class Peer(NamedTuple):
     name: str = ""
     """The name in the certificate, which is that of an identity or of one of its holders."""
     stamp: str = ""
-    """A value in the certificate. The certificate is revoked once the identity has a new stamp."""
     issuer: object = None
     """The issuer of the certificate, by which the proxy finds callers that it no longer trusts."""
 
@@ -84,8 +74,6 @@ _Key = tuple[str, str]
 
 
 class RecentCallers:
-    """The callers that have recently had a connection."""
-
     def __init__(
         self, verdict_on: Callable[[Peer], Verdict], *, on_new_caller: Callable[[], None]
     ) -> None:
@@ -98,7 +86,6 @@ class RecentCallers:
         """The plaintext callers, the oldest first."""
 
     def add(self, peer: Peer) -> None:
-        """Record that a caller has a connection now."""
         seen = self._identities if peer.name else self._addresses
         seen_max = _IDENTITIES_MAX if peer.name else _ADDRESSES_MAX
         key = (peer.name or peer.address, peer.stamp)
@@ -200,7 +187,6 @@ class Authorizer:
         self._on_change = on_change
         self._expects_enforcement = expects_enforcement
         self._logged_is_enforced: bool | None = None
-        """The state of the enforcement that was last logged."""
 
         self._file = _AdmissionFile(core)
         self.admission = self._file.load(self.full_name)
@@ -253,7 +239,6 @@ class Authorizer:
         self._is_due.set()
 
     async def run(self, certificate_age_s: Callable[[], float]) -> None:
-        """Poll the registry until canceled."""
         while True:
             # A caller that arrives during this poll must wait for the next one, because the
             # registry may have responded before the caller got its grant.

@@ -1,28 +1,18 @@
 """A new connection to the inbound proxy, whose first bytes decide between TLS and plaintext.
 
-A caller that begins with a TLS hello goes to ``serve_tls``. A plaintext caller is handled here:
+A caller that begins with a TLS hello goes to ``serve_tls``. If it is an outbound proxy, the TLS
+connection then carries one use after another (``FromOutboundProxy``). A plaintext caller is served
+in one of three ways:
 
 - A registry node's health check gets the result of a probe (``_run_probe``).
 - While mutual TLS is not enforced, any other caller is joined to the program (``_join``).
-- While it is enforced, the proxy only fetches *open paths*, which anyone may request with GET
-  (``_fetch``). It denies everything else.
+- While it is enforced, the proxy only fetches open paths (``_fetch``), and denies everything else.
 
 A silent caller may be waiting for the server's greeting, as MySQL's clients do, or its TLS hello
 may be late. The proxy therefore connects to the program, and follows the side that speaks first.
 
-The proxy *reports* plaintext callers to the registry, to show whom enforcement would cut off. A
+The proxy reports plaintext callers to the registry, to show whom enforcement would cut off. A
 caller that requests only open paths would keep working, so it is not reported.
-
-Inspects the first bytes that a caller sends to an inbound proxy.
-
-``needs_more`` tells whether they suffice to recognize a TLS hello or a GET request.
-``OpenRequests`` checks whether a plaintext caller requests only *open paths*, which anyone may
-request with GET even while mutual TLS is enforced.
-
-A connection to the inbound proxy that has begun with a TLS hello.
-
-An outbound proxy reuses its TLS connection for one connection of its program after another (see
-``reusable_tls``). Between two such uses, the TLS connection is a *spare*.
 """
 
 import asyncio
@@ -63,7 +53,6 @@ A refusal must arrive within 10 s, after which MySQL's clients give up.
 _OPEN_PATH_S: Final = 60.0
 """The time limit for the response to an open path, which exceeds the timeouts of most scrapes."""
 _OPEN_PATH: Final = "open path"
-"""The verdict in the access log for a caller that requests an open path."""
 
 _PendingReport = Literal["none", "greeted", "open paths"]
 """The reason why a caller that is joined to the program has not been reported yet.
@@ -260,7 +249,6 @@ class InboundCaller(AdmittedEnd):
     _open_requests: OpenRequests
     """Checks the caller's requests, while ``_pending_report`` is "open paths"."""
     _has_spoken = False
-    """Whether the caller has sent any data."""
 
     def __init__(self, entrance: Entrance, program: Program) -> None:
         super().__init__(entrance.connections)
@@ -321,7 +309,6 @@ class InboundCaller(AdmittedEnd):
                     await self._has_new_input.wait()
 
     def _can_decide(self) -> bool:
-        """Return True if the caller's first bytes suffice to decide how to serve it."""
         return not needs_more(self.input)
 
     def _has_greeting(self) -> bool:

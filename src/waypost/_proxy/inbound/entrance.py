@@ -1,11 +1,7 @@
 """Connects the callers of one inbound proxy to its program or refuses them, and logs the result.
 
-An inbound proxy accepts mutual TLS in front of a program. Its ``Authorizer`` decides whom to admit.
-
-Tells a caller in its own protocol why its connection does not reach the program.
-
-An HTTP caller gets an error response to each request. Any other caller gets one line with a status
-and the reason. The inbound proxy parses HTTP only for this purpose, and forwards none of it.
+A refused HTTP caller gets an error response to each request. Any other caller gets one line with a
+status and the reason. The inbound proxy parses HTTP only for this purpose, and forwards none of it.
 """
 
 import asyncio
@@ -146,8 +142,6 @@ def _http2_refusal() -> type[_Refusing]:
 
 
 class _Responder:
-    """Responds to the head of a request with an error."""
-
     def __init__(self, stream: ServerStream, error: ProxyError, target: str) -> None:
         self._stream = stream
         self._error = error
@@ -210,7 +204,6 @@ class Entrance:
         self.spares = set[Connection]()
         self._loop = asyncio.get_running_loop()
         self._waiting_handshakes = deque[asyncio.Future[None]]()
-        """The handshakes that wait to begin, the oldest first."""
         self._log_limit = LogLimit(1, LOG_EVERY_S)
 
     async def wait_for_turn(self) -> None:
@@ -263,7 +256,6 @@ class Entrance:
             caller.reset()
 
     def deny(self, caller: AdmittedEnd, peer: Peer, protocol: str) -> None:
-        """Refuse a caller that the authorizer does not admit."""
         service = self.authorizer.full_name
         name = peer.identity
         match self.authorizer.verdict_on(peer):

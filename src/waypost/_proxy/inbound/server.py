@@ -1,14 +1,10 @@
 """The listener of an inbound proxy, with its certificate and its connections.
 
-An inbound proxy accepts mutual TLS in front of a program. It needs two things from the registry: a
-certificate, and an *admission*, which lists the identities that may call the service. When either
-changes, the proxy resets the connections that it would no longer accept.
-
-``Entrance.connections`` holds three kinds of connection:
+When the certificate or the admission changes, the proxy resets the connections that it would no
+longer accept. ``Entrance.connections`` holds three kinds of connection:
 
 - An ``AdmittedEnd`` is a caller's connection. A tunnel copies bytes between it and the program.
-- A ``FromOutboundProxy`` is a TLS connection that carries one ``AdmittedEnd`` after another. While
-  it carries none, it is a *spare*, which the caller's outbound proxy keeps for its next connection.
+- A ``FromOutboundProxy`` is a TLS connection that carries one ``AdmittedEnd`` after another.
 - Any other connection leads to the program, and is the other end of a tunnel.
 """
 

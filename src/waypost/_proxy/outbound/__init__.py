@@ -1,7 +1,16 @@
-"""The calls of a local program to other services.
+"""The outbound proxy, through which a local program calls other services.
 
-``upstreams`` opens one ``port`` for each service. An ``http_call`` checks a request's ``hosts``,
-and sends it over a connection from the ``pools``. A ``tcp_call`` opens a tunnel. Both are a
-``proxy_call``. The ``resetter`` ends long-lived connections that must leave their instance.
-``visitor_errors`` keeps the details of errors from a site's visitors.
+An *upstream* is a service that the proxy offers on a local port. ``upstreams`` opens the ports, and
+a ``port.LocalPort`` has the state that the connections to one of them share. An HTTP request takes
+this way:
+
+1. ``callers`` learns the version of HTTP from a connection's first bytes, and gives each request a
+   ``Forwarder``. It checks ``Host`` and ``Origin`` with ``hosts``, and starts the call.
+2. ``http_call`` carries out the call's steps. Each attempt gets a connection from ``pools``, which
+   the ``dialer`` opens if none is free. ``grpc_call`` adds gRPC's timeouts and statuses.
+3. When the head of a response arrives, the call either retries or lets the response pass.
+
+While several versions get calls, ``pages`` keeps a browser's page on one of them. A connection of
+another protocol is a ``tcp_call``. ``resets`` ends the long-lived connections that must leave their
+instance.
 """

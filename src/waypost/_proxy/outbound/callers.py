@@ -1,6 +1,6 @@
-"""A caller's connection to a local port for HTTP, whose first bytes decide the version.
+"""A caller's HTTP connection to a local port, and the start of a call for each of its requests.
 
-Admits a caller's requests, and starts a call for each.
+The connection's first bytes decide the version of HTTP, which is also used for the instances.
 """
 
 import asyncio
@@ -82,7 +82,6 @@ class HttpHandler:
             self._call(route, forwarder, names_proxy)
 
     def _call(self, route: Route, forwarder: Forwarder, names_proxy: bool) -> None:
-        """Start the kind of call that a request needs."""
         request = forwarder.request
         port = self._port
         pools = self._pools

@@ -1,9 +1,8 @@
 """Opens the connections to instances, in plaintext, with TLS or with mutual TLS.
 
-An instance with mutual TLS has an *inbound proxy* in front of it. To save handshakes, one TLS
-connection to that proxy carries several callers' connections, one after another. Each of those is a
-*use*. It begins with a status line from the inbound proxy, which accepts or denies the caller.
-Between two uses, the TLS connection is a *spare*, which the dialer keeps.
+With mutual TLS, a connection is one use of a TLS connection to the instance's inbound proxy (see
+``_net.reusable_tls``), and the dialer keeps the spares. Each use begins with a status line from the
+inbound proxy, which accepts or denies the caller.
 """
 
 import asyncio

@@ -1,16 +1,12 @@
 """A call in one of the protocols gRPC, gRPC-Web and Connect.
 
 These protocols respond with the HTTP status 200 even if a call fails. The real outcome is a gRPC
-status, which ``grpc_attempts`` reads and ``GrpcCall`` uses for retries. The call also applies the
-timeout that the caller states in the request's headers.
+status in the head or in the trailers, or for gRPC-Web and Connect at the end of the body. A
+``GrpcAttempt`` reads it, and ``GrpcCall`` uses it for retries. The call also applies the timeout
+that the caller states in the request's headers.
 
 The proxy does not know whether a method is unary or a stream. It can retry any call until the
 response begins, and treats any response as a stream from then on.
-
-The attempts of a ``GrpcCall``, which read the gRPC status of their responses.
-
-A gRPC response has the HTTP status 200 even if the call fails. The real outcome is a gRPC status in
-the head or in the trailers. The protocols gRPC-Web and Connect can put it at the end of the body.
 """
 
 from math import inf
@@ -92,7 +88,6 @@ class GrpcAttempt(Attempt):
         return monotonic() >= self.expires_s
 
     def describe_ending(self, by: Side) -> Ending:
-        """Add the facts about gRPC, from which the proxy decides who is to blame for an ending."""
         ending = super().describe_ending(by)
         # Any response may be a stream, so a pause in it does not show that the instance is stuck.
         return ending._replace(
@@ -100,7 +95,6 @@ class GrpcAttempt(Attempt):
         )
 
     def report_complete(self, body: OpenBody) -> None:
-        """Report the outcome of a complete response, which its gRPC status decides."""
         status = self.grpc_status
         if status is None or status is grpc.OK:
             super().report_complete(body)
@@ -262,7 +256,6 @@ class GrpcCall(HttpCall):
             started.service.traffic.open_stream(started, None)
 
     def after_response(self, started: StartedCall, attempt: Attempt, /) -> Step | None:
-        """Return the next step, or None if the caller gets this attempt's response."""
         assert isinstance(attempt, GrpcAttempt)
         status = attempt.grpc_status
         if status is None or status is grpc.OK:
@@ -293,7 +286,6 @@ class GrpcCall(HttpCall):
         return super().result()
 
     def error_of(self, attempt: Attempt) -> ProxyError:
-        """Describe an attempt that has ended without a response."""
         assert isinstance(attempt, GrpcAttempt)
         return deadline_error() if attempt.has_expired else super().error_of(attempt)
 

@@ -224,7 +224,6 @@ class _FirstMessage:
 
 
 def _first_message_in(data: bytes) -> _Message | None:
-    """Return the first message of a response's body, or None if it is still incomplete."""
     if len(data) < _PREFIX_BYTES:
         return None
     size = _PREFIX_BYTES + int.from_bytes(data[1:_PREFIX_BYTES])

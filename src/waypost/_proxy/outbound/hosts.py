@@ -1,4 +1,4 @@
-"""Decides which ``Host`` and ``Origin`` a request may have, and points redirects to the proxy.
+"""Checks a request's ``Host`` and ``Origin``, and adapts them to an instance that expects its own.
 
 Any web page can make a browser send requests to a local port. The proxy recognizes and refuses such
 requests by three headers:
@@ -7,12 +7,6 @@ requests by three headers:
 - ``Origin`` names the page for a request from a script or a form.
 - ``Sec-Fetch-Site: cross-site`` is the only sign of a request for an image or a link. Browsers send
   it only to the usual spellings of a loopback address (W3C Secure Contexts, section 3.1).
-
-Replaces a request's ``Host`` for an instance that expects its own name in it.
-
-A caller sends a ``Host`` such as ``localhost:8080``, which names the proxy. An ingress or a server
-with TLS may route by that header, so the proxy writes the instance's name instead. ``Origin`` and
-the ``Location`` of a redirect then have to change with it.
 """
 
 import re
@@ -184,7 +178,12 @@ def _denial(subject: str, host_to_allow: str) -> ProxyError:
 
 
 class HostRewriter:
-    """Adapts one request to the instance of each attempt, and remembers what the caller sent."""
+    """Adapts one request to the instance of each attempt, and remembers what the caller sent.
+
+    A caller sends a ``Host`` such as ``localhost:8080``, which names the proxy. An ingress or a
+    server with TLS may route by that header, so the proxy writes the instance's name instead.
+    ``Origin`` and the ``Location`` of a redirect then have to change with it.
+    """
 
     def __init__(self, request: Request, *, names_proxy: bool) -> None:
         """Take a request that still has the caller's own ``Host`` and ``Origin``.

@@ -1,20 +1,7 @@
 """Sends a caller's HTTP request to an instance that the balancer picks, and retries it on others.
 
-A call consists of *steps*, which the base class ``BalancedCall`` decides. A step is an endpoint to
-try, a ``Wait``, or a ``Return``, which gives up. ``HttpCall`` carries out the steps in callbacks,
-because a task for each request would be slower. It starts a task only to connect, wait or retry.
-
-Three special cases have modules of their own:
-
-- ``pages``: While several versions of a service get calls, a cookie keeps all requests of a web
-  page on one version. Such a request picks an instance of that version, instead of any instance.
-- ``host_rewriter``: Some instances expect their own name in the request's ``Host``.
-- ``refused_streams``: An HTTP/2 server can refuse a request without acting on it.
-
-Decides how a call continues after an instance has refused its HTTP/2 stream.
-
-A refusal guarantees that the instance has not acted on the request, so any request may be sent
-again. A healthy server refuses streams too, for example when it retires an old connection.
+The call carries out its steps in callbacks, because a task for each request would be slower. It
+starts a task only to connect, wait or retry.
 """
 
 import asyncio
@@ -56,14 +43,9 @@ class HttpCall(ProxyCall[Attempt]):
     connection in ``_begin_attempt`` and sends the request in ``_send``. Its response or failure
     arrives in ``on_result``. The call ends in ``_respond``, ``_give_up`` or ``cancel``.
 
-    ``BalancedCall`` does the bookkeeping. ``begin`` opens the balancer's record of an attempt.
-    ``after_response`` and ``after_error`` end that record with its outcome, and return the next
-    step. ``finish`` reports the call as a whole. The base class also provides the service's
-    ``route`` and ``settings``, the attempt's time limit ``limit_s`` and the deadline ``ends_s``.
-
     Attributes:
         pool: The connections to the instance of the latest attempt.
-        started: The balancer's record of the current attempt, which is ended with its outcome.
+        started: The result of ``begin`` for the current attempt.
         attempt: The current attempt, once its request has been sent.
         timers: The timers of the current attempt, by their purpose.
     """
@@ -77,7 +59,6 @@ class HttpCall(ProxyCall[Attempt]):
     status_field = "status"
     pool: Pool
     _connection: ClientConnection
-    """The connection of the latest attempt that was sent."""
 
     # Each of these keeps its default unless the call meets that special case.
     _page: PageRequest | None = None
@@ -243,7 +224,7 @@ class HttpCall(ProxyCall[Attempt]):
     # Handling an attempt's result
 
     def _end_attempt(self, *, was_sent: bool) -> StartedCall:
-        """Stop waiting for the current attempt, and return its record."""
+        """Stop waiting for the current attempt, and return it for the call to record its outcome."""
         started = self.started
         self.started = None
         self.attempt = None
@@ -341,7 +322,6 @@ class HttpCall(ProxyCall[Attempt]):
     # Ending the call
 
     def cancel(self) -> None:
-        """End the call, because the caller has left."""
         if self.started is not None:
             if self.attempt is None:  # The attempt is still waiting for its connection.
                 self.after_error(self._end_attempt(was_sent=False), asyncio.CancelledError())

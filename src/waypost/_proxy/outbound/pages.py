@@ -3,11 +3,11 @@
 A *page load* is the request for a page, together with the requests that the page then makes.
 
 1. The balancer picks a version for each new page load. The response sets the *page cookie*, which
-   sends the page's other requests to the same version. See ``page_cookies``.
+   sends the page's other requests to the same version.
 2. If the response is a redirect, it sets the short-lived *redirect cookie* instead, which keeps the
    browser's next request for a page on that version. It also counts the redirects, to end a loop.
-3. If a version lacks a script, a style, a font or an image, the proxy asks another version. See
-   ``missing_files``.
+3. Versions normally have different scripts, styles, fonts and images. If one lacks such a file, the
+   proxy asks another version (``after_page_response``).
 4. A rollout counts a page load as one call. The page's other requests do not count as calls, but
    their errors can make the page load fail.
 5. A page from before the release or from a cache has no cookie. Its requests go to the old version,
@@ -17,8 +17,7 @@ A *page load* is the request for a page, together with the requests that the pag
    That is no fault of the version. Another version is asked if that runs nothing twice. Otherwise,
    later requests of that kind go to a version that has accepted one.
 
-The *purpose* of a request decides how it is treated. A *dependent page* is one that belongs to the
-page that has requested it, such as a frame or the result of a form.
+The ``Purpose`` of a request decides how it is treated:
 
     Purpose          Kind         Follows                                    Sets cookies
     page             navigation   the redirect cookie                        yes
@@ -26,36 +25,14 @@ page that has requested it, such as a frame or the result of a form.
     code, image      file         the page cookie                            no
     other                         the page cookie                            no
 
-A cookie can select only a version that gets calls anyway.
+The cookies hold all of the state, so the requests of a page may pass through different proxies.
+They can select only a version that gets calls anyway, and the service never receives them. Their
+names contain a tag, a short hash, of the service, because several services can share a host:
 
-Source: RFC 9111 (caching).
+    waypost-SERVICE_TAG=VERSION_TAG.LOAD_ID                      the page cookie
+    waypost-SERVICE_TAG-next=VERSION_TAG.LOAD_ID.REDIRECTS       the redirect cookie
 
-The cookies that keep the requests of a web page on one version. See ``pages``.
-
-A cookie holds all of the state, so the requests of a page may pass through different proxies. The
-proxy removes its cookies from a request, so the service never receives them.
-
-A *tag* is a short hash of a name. The name of a cookie contains the tag of the service, because
-several services can share a host. There are two cookies:
-
-- A page sets ``waypost-SERVICE_TAG=VERSION_TAG.LOAD_ID``, where the id identifies the page load.
-- A redirect sets ``waypost-SERVICE_TAG-next=VERSION_TAG.LOAD_ID.COUNT``, where the count is the
-  number of redirects so far.
-
-Source: RFC 6265.
-
-Tells from a request's headers whether a browser wants a page, code or an image.
-
-While several versions of a service get calls, the balancer picks a version for each "page", and the
-browser's other requests follow it. See ``pages``.
-
-Source: W3C Fetch Metadata Request Headers.
-
-Asks another version of a service for a file or a route that one version lacks.
-
-Two versions of a web site normally have different scripts, styles and images. While both get calls,
-a browser may request a file from the version that does not have it. The same goes for the URLs of
-a page's data and forms. See ``pages``.
+Sources: RFC 6265 (cookies), RFC 9111 (caching), and W3C Fetch Metadata Request Headers.
 """
 
 from secrets import token_hex
@@ -98,7 +75,6 @@ _PURPOSES: Final[dict[bytes, Purpose]] = {
     b"font": "code",
     b"image": "image",
 }
-"""The purposes by the value of ``Sec-Fetch-Dest``."""
 _CODE_SUFFIXES: Final = b".js", b".mjs", b".css", b".woff2", b".woff", b".ttf", b".otf"
 _IMAGE_SUFFIXES: Final = b".avif", b".gif", b".ico", b".jpeg", b".jpg", b".png", b".svg", b".webp"
 
@@ -249,7 +225,6 @@ def _guess_purpose(request: Request) -> Purpose:
 
 
 def has_file_suffix(request: Request) -> bool:
-    """Return True if a request's path ends like that of a script, a style, a font or an image."""
     return request.target.partition(b"?")[0].lower().endswith(_CODE_SUFFIXES + _IMAGE_SUFFIXES)
 
 
@@ -386,7 +361,6 @@ class PageRequest:
         return self._request.method in _SAFE_METHODS or _is_unknown_action(response)
 
     def mark(self, response: Response, version: str) -> None:
-        """Set the cookies and the caching headers of a response from this version."""
         if version == self._canary and not self._may_outlast_canary(response):
             _forbid_caching(response)
         if self._versions and response.status == 200:
@@ -484,12 +458,10 @@ def _is_cache_header(name: bytes) -> bool:
 def after_page_response(
     call: BalancedCall[Attempt], page: PageRequest, started: StartedCall, attempt: Attempt
 ) -> Step | None:
-    """Record a response, and return the call's next step.
+    """Record a response, and return the call's next step, or None if the caller gets the response.
 
-    ``attempt`` has the response, and ``started`` is the balancer's record of that attempt.
-
-    Return None if the caller gets this response. If the version lacks the requested file, the next
-    step is an instance of another version. That happens at most once in a call.
+    If the version lacks the requested file, the next step is an instance of another version. That
+    happens at most once in a call.
     """
     response = attempt.response
     assert response is not None
@@ -523,7 +495,7 @@ def _pick_other_version(
 
 
 def _outside_page_load(started: StartedCall) -> StartedCall:
-    """Return a record that replaces an answered attempt's, and counts for no page load."""
+    """Return a replacement for an answered attempt, which counts for no page load."""
     started.service.traffic.note_response(started)
     return replace(started, page_part=NO_PAGE_LOAD)
 

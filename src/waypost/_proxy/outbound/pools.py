@@ -1,20 +1,6 @@
-"""The interface of a pool of connections to one instance. See ``http1_pool`` and ``http2_pool``.
+"""The connections to one instance, in HTTP/1.1 or in HTTP/2.
 
 A call first tries ``take``, which never waits. If that returns None, it awaits ``acquire``.
-
-The pool of HTTP/1.1 connections to one instance.
-
-A request is lost if it is sent while the server closes the connection. The pool therefore applies
-three rules to an idle connection, which ``waypost._calls.reuse`` explains in detail:
-
-1. If the call asks for that (``checks_age``), the pool closes a connection that has been idle for
-   so long that the server's keep-alive timeout may be expiring.
-2. Some servers close a connection right after a chunked response, without announcing it. If the
-   server is known to do that (it is *distrusted*), the pool closes such a connection too.
-3. After an event stream, the pool may have to watch the connection briefly, to find out whether the
-   server is of that kind. ``take`` cannot wait, so it leaves such a connection to ``acquire``.
-
-The pool of HTTP/2 connections to one instance.
 """
 
 import asyncio
@@ -94,12 +80,20 @@ class Pool(ABC):
 
 
 class Http1Pool(Pool):
-    """The idle HTTP/1.1 connections to an instance, of which the newest is reused first."""
+    """The idle HTTP/1.1 connections to an instance, of which the newest is reused first.
+
+    A request is lost if it is sent while the server closes the connection. The pool therefore applies
+    three rules to an idle connection, which ``waypost._calls.reuse`` explains:
+
+    1. With ``checks_age``, it closes a connection whose keep-alive timeout may be expiring.
+    2. It closes a connection after a chunked response, if the server is distrusted.
+    3. After an event stream, it may have to watch the connection briefly. ``take`` cannot wait, so it
+       leaves such a connection to ``acquire``.
+    """
 
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         super().__init__(dialer, instance, to)
         self.reuse = reuse_of(to.host, to.port)
-        """The record of whether this server closes connections after chunked responses."""
         self.idle: dict[PooledConnection, None] = {}
         """The idle connections. The dictionary serves as an ordered set."""
 
@@ -283,7 +277,6 @@ class _Opening:
         return not self._task.done() and self._places_left != 0
 
     async def wait(self) -> "Http2Client":
-        """Take a place, and return the connection once it is open."""
         self._places_left -= 1
         await asyncio.wait((self._task,))  # Canceling this call must not cancel the shared task.
         return self._task.result()

@@ -1,9 +1,4 @@
-"""The state that all connections to one local port share.
-
-An *upstream* is a service that the proxy offers on a local port. The port finds the service's
-*route*, from which calls pick their instances, and owns the connections to those instances. A
-*spare* is an idle TLS connection to the inbound proxy in front of an instance.
-"""
+"""The state that all connections to one local port share: its route, its pools and its log."""
 
 import asyncio
 import ssl
@@ -78,7 +73,6 @@ class LocalPort:
         """The HTTP/2 connections for requests whose headers an instance may not accept."""
 
         self.has_had_request = False
-        """Whether a caller has spoken HTTP on this port."""
         self._logged_warnings = set[str]()
         self._sees_requests = upstream.is_http
         """Whether the proxy sees single requests, instead of only TCP connections."""

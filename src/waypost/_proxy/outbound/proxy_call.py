@@ -1,8 +1,4 @@
-"""The base class of the proxy's HTTP and TCP calls.
-
-``BalancedCall`` picks instances and decides on retries. It asks its subclass what an attempt's
-error means, and ``ProxyCall`` answers those questions for a ``ProxyError``.
-"""
+"""The base class of the proxy's HTTP and TCP calls, which classifies a ``ProxyError``."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -22,8 +18,6 @@ _Response = TypeVar("_Response")
 
 
 class ProxyCall(BalancedCall[_Response]):
-    """A call whose attempts raise ``ProxyError``."""
-
     port: LocalPort
 
     async def connect(

@@ -1,21 +1,14 @@
-"""Decides when a long-lived connection must leave its instance.
+"""Resets a local port's long-lived connections, so that their callers move to another instance.
 
-A reset interrupts whatever the connection carries, so it needs firm evidence, such as a failed
-health check or a rejected version (``why_wrong``). If the registry only suspects or removes an
-instance (``is_doubted``), it may just have lost contact with it. That justifies a reset only if the
-connection's packets are not acknowledged either.
+A reset interrupts whatever the connection carries, so it needs one of two firm reasons:
 
-Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a timeout.
-
-Resets a local port's long-lived connections, so that their callers move to another instance.
-
-A connection is reset for one of two reasons:
-
-- Its instance is *wrong*, for example because it was replaced or its version was rejected.
-  ``resets.why_wrong`` has the rules.
-- It is *dead*: its packets are not acknowledged, and the registry also suggests a failure.
+- The instance is *wrong*, as after a failed health check or a rejected version (``why_wrong``).
+- The connection is *dead*. If the registry only suspects or removes an instance (``is_doubted``),
+  it may just have lost contact with it, so the connection's packets must be unacknowledged too.
 
 In both cases, the connection stays open unless a new one would reach a healthy instance.
+
+Source: HAProxy's ``on-marked-down shutdown-sessions``, which also acts on a timeout.
 """
 
 from collections.abc import Iterable
@@ -119,12 +112,9 @@ def _address_of(instance: Instance) -> tuple[str, int]:
 
 
 class Resetter:
-    """Finds and resets the wrong and the dead connections of one local port."""
-
     def __init__(self, log_limit: LogLimit) -> None:
         self._log_limit = log_limit
         self._arrivals: dict[LiveService, Arrivals] = {}
-        """For each service with connections, the record of when it last got a new instance."""
 
     def reset_wrong_calls(self, open_calls: Iterable[CallTunnel | Attempt]) -> None:
         """Reset the tunnels and the long-lived HTTP responses whose instance is wrong."""

@@ -1,8 +1,7 @@
 """Connects a caller's TCP connection to an instance that the balancer picks.
 
-Normally, the connection becomes a *tunnel*, which copies bytes in both directions. If the caller
-begins with the *preface* of HTTP/2, its requests are balanced one by one instead, unless the
-upstream says ``tcp://``.
+Normally, the connection becomes a tunnel. If the caller begins with the preface of HTTP/2, its
+requests are balanced one by one instead, unless the upstream says ``tcp://``.
 
 The proxy cannot wait for the caller's first bytes, because in some protocols the server speaks
 first. It therefore connects to an instance at once, and discards that connection if a preface
@@ -143,9 +142,8 @@ class TcpCaller(TunnelEnd):
 class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
     """The attempts to connect one caller.
 
-    The inherited ``run`` calls ``send`` for each instance that it tries. It treats the resulting
-    connection, ``server``, as the response. It passes that to ``follow``, which starts the tunnel,
-    together with ``open_body``, the balancer's record that the tunnel ends with its outcome.
+    The inherited ``run`` treats the connection that ``send`` returns as the response, and passes it
+    to ``follow``, which starts the tunnel.
     """
 
     def __init__(self, port: LocalPort, route: Route, caller: TcpCaller) -> None:

@@ -1,7 +1,6 @@
 """Parses the upstreams that a user names, and opens their local ports.
 
-An upstream is a service that the program reaches through a local port of the proxy. The user names
-it in one of three ways:
+The user names an upstream in one of three ways:
 
 - With a fixed local port, as in ``orders:9000`` (``open_fixed``).
 - In a variable such as ``URL=http://orders.waypost/v1``, which becomes something like
@@ -9,11 +8,6 @@ it in one of three ways:
 - In a pair of variables, one with the host and one with the port (``open_in_pair``).
 
 ``waypost run`` uses this module before it starts the program, so it must not import the client.
-
-Warns about upstreams whose database or broker driver may bypass the proxy.
-
-Some drivers, such as Kafka's, ask the first server for the addresses of the others, and then
-connect to those directly. This module recognizes them by the scheme or the port in their URL.
 """
 
 import re
@@ -103,7 +97,11 @@ def refuse_unusable(scheme: str) -> None:
 
 
 def bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> str:
-    """Return the warning for an upstream whose driver may leave the proxy, or ""."""
+    """Return the warning for an upstream whose driver may leave the proxy, or "".
+
+    Some drivers, such as Kafka's, ask the first server for the addresses of the others, and then
+    connect to those directly. The scheme or the port in their URL gives them away.
+    """
     systems = [word for word in re.split(r"[+.-]", scheme) if word in _REMEDIES]
     if systems:
         system = systems[0]

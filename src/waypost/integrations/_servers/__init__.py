@@ -1,8 +1,13 @@
 """The code that all server patches share, and the patches of the servers without a public module.
 
-A patch's ``install`` changes the server so that it states its address, and so that its application
-gets a hook (see ``hooking``). That patch is on a function which the server looks up after it has
-loaded the application, because the application may install the patch itself.
+A patch's ``install`` wraps the server's start. The wrapper creates a ``hooking.ObservedRun``, which
+gives the application its hooks, and states the server's addresses once it listens. The wrapper is
+on a function which the server looks up after it has loaded the application, because the application
+may install the patch itself.
+
+A *declared* hook is written in the application's code, as with ``waypost.asgi.registered``. An
+*automatic* hook is added when a server starts, for a name from ``waypost run`` or
+``waypost.instrument``.
 """
 
 from waypost.integrations._patches import SERVER_PATCHES, install_on_import

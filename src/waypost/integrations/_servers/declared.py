@@ -1,8 +1,6 @@
-"""The hooks that an application declares in its code, as with ``registered(app, "orders")``.
+"""The declared hooks, and how they find a server that has no patch.
 
-A hook gives an application a service name. An ``Observer`` reports that application's server, so
-that it gets registered. Waypost patches the well-known servers to create the observer. This module
-provides the fallback for all other servers:
+A patched server creates the observer for a hook. With any other server, the hook does that itself:
 
 - Under ``waypost run``, the hook creates an observer at once, and the command finds the address.
 - With ``port=``, the hook waits until its own process listens on that port, or until a server

@@ -1,20 +1,4 @@
-"""The steps that Waypost's patches of all servers share.
-
-A *hook* holds the settings with which an application is registered (see ``hook_choice``). For each
-hook, an ``Observer`` reports the server's address and requests to the process that registers the
-instance. For the services in ``parent_owners``, that is a parent process such as ``waypost run``.
-
-Chooses the hooks with which a server runs an application.
-
-A *hook* holds the service name and the settings with which an application is registered. There are
-two kinds:
-
-- A *declared* hook is written in the application's code, as with ``waypost.asgi.registered``.
-- An *automatic* hook is added by Waypost when a server starts. ``automatic`` holds the names and
-  options for these, which come from ``waypost run`` or ``waypost.instrument``.
-
-``hook_key`` converts a service name to the form in which the names of hooks are compared.
-"""
+"""The steps that all server patches share: choosing an application's hooks, and observing it."""
 
 import _socket
 import inspect
@@ -115,7 +99,6 @@ def _new_automatic_hook(name: str, library: str) -> Hook | None:
 
 
 def _has_running_server(service: str) -> bool:
-    """Return True if a server of this process already runs with a hook for a service."""
     return any(hook_key(observer.hook.name) == service for observer in observers)
 
 

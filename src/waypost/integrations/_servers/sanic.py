@@ -1,8 +1,7 @@
 """Registers a Sanic application that runs on Sanic's own server, which does not use ASGI.
 
 ``add_listeners`` follows the start and the stop of each worker process, for which it creates an
-``Observer``. ``methods_for`` measures the requests. A *hook* holds the service's name, its settings
-and its meter, and is the first argument of each callback here.
+observer. ``methods_for`` measures the requests.
 """
 
 from functools import partial
@@ -195,7 +194,6 @@ def methods_for(base: Any, hook: Hook) -> dict[str, Any]:
 
 
 async def _reject(request: Any, target: str) -> None:
-    """Reject a call for another service."""
     request.stream.request_max_size = DISCARDED_BYTES_MAX
     async for _ in request.stream:
         pass

@@ -45,19 +45,14 @@ def open_by_name(router: CallRouter, request: Any, urllib_open: UrllibOpen) -> A
 
 
 class _UrllibCall(SyncCall[Any]):
-    """One call to a service. The base class picks the instances, and retries failed attempts.
-
-    The base class calls the public methods. Each attempt has three phases with their own timeouts:
+    """One call to a service. Each attempt has three phases with their own timeouts.
 
     1. Connecting: the shortest of the caller's timeout, ``limit_s`` and ``connect_s``.
     2. Sending, and waiting for the headers: the shorter of the caller's timeout and ``limit_s``.
     3. Reading the body: the caller's timeout.
-
-    The base class sets ``limit_s`` and ``connect_s`` for each attempt.
     """
 
     status_field = "status"
-    """The attribute of a response that has its HTTP status code."""
 
     def __init__(
         self,
@@ -91,7 +86,6 @@ class _UrllibCall(SyncCall[Any]):
         return self._headers.items()
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
-        """Make one attempt on an instance, and return the response once its headers are read."""
         instance = endpoint.record.instance
         attempt = copy.copy(self._request)
         destination = destination_of(
@@ -171,7 +165,6 @@ class _UrllibCall(SyncCall[Any]):
         return connection
 
     def no_instance(self, why: str) -> Exception:
-        """Return the error that the caller gets if no instance is available."""
         return self._unsent_error(why)
 
     def _unsent_error(self, why: str | OSError) -> URLError:
@@ -183,7 +176,6 @@ class _UrllibCall(SyncCall[Any]):
         return error
 
     def classify(self, error: Exception) -> Outcome:
-        """Return how an attempt failed, which determines whether it may be retried."""
         if getattr(error, "waypost_unsent_by", None) == id(self):
             return "failed_before_sending"
         if isinstance(error, InvalidURL) or not isinstance(error, OSError | HTTPException):
@@ -195,13 +187,10 @@ class _UrllibCall(SyncCall[Any]):
         return isinstance(cause, TimeoutError)
 
     def discard(self, response: HTTPResponse) -> None:
-        """Close a response that the caller will not get."""
         response.close()
 
     def has_open_body(self, response: HTTPResponse) -> bool:
-        """Return True if the caller has yet to read the body from the instance."""
         return isinstance(response, ReportingResponse) and not response.isclosed()
 
     def follow(self, response: ReportingResponse, body: OpenBody) -> None:
-        """Make the response report its reads to ``body``, which tells the balancer how it ends."""
         response.open_body = body

@@ -1,7 +1,6 @@
 """Patches the method with which all HTTP and HTTPS handlers of ``urllib.request`` send.
 
-A request to a service becomes one or more *attempts*, each of which is a copy of the request for
-one instance. The calls run in this order:
+Each attempt is a copy of the request. The functions run in this order:
 
 1. The patched ``do_open`` passes a request for a service to ``balance``.
 2. ``balance`` runs ``open_by_name``, which picks the instances and creates the attempts.
@@ -18,7 +17,6 @@ from waypost.integrations._client_patches import balancer_for, is_service
 
 
 def install(module: Any, registry: Any) -> None:
-    """Patch ``module``, which is ``urllib.request``."""
     plain_open = module.AbstractHTTPHandler.do_open
     plain_bypass = module.proxy_bypass
 

@@ -1,7 +1,4 @@
-"""Ends an attempt's time limit once ``http.client`` has read the response headers.
-
-An ``http.client`` response that reports the reads of its body to the load balancer.
-"""
+"""Limits the time for the headers of an ``http.client`` response, and follows its body."""
 
 from http.client import HTTPResponse
 from typing import Any

@@ -1,28 +1,7 @@
 """The client middleware for aiohttp, which balances the requests to services.
 
-A request to a service is a *call*. It makes one or more *attempts*, each at one instance. The
-middleware attaches an ``Attempt`` to the request, and the ``Connector`` then connects to that
+The middleware attaches an ``Attempt`` to the request, and the ``Connector`` then connects to that
 attempt's instance instead of the host in the URL.
-
-Keeps aiohttp from repeating a balanced call that has lost its connection.
-
-After a connection error, aiohttp repeats an idempotent request by running the middlewares again. A
-balanced call has already made its own retries, so that would exceed ``max_attempts``, or send a
-used-up generator as an empty body. The middleware therefore remembers the error with
-``prevent_repeat``, and ``raise_if_repeat`` raises it again when the repetition arrives.
-
-A repetition is a new request object. It is recognized by its ``call_identity``, an object that
-aiohttp shares among all requests of one call such as ``session.get``.
-
-Reads, adjusts and follows the aiohttp responses of instances.
-
-An *attempt* is one request to one instance. It lasts until its response body ends, and an
-``OpenBody`` reports that end to the balancer.
-
-Passes the frames on an aiohttp connection to an ``OpenWebSocket``, which follows its outcome.
-
-A ``SocketProxy`` stands in for one of aiohttp's objects, its ``_target``. The subclasses here also
-show the bytes in each direction to ``_socket``, which is the ``OpenWebSocket``.
 """
 
 import asyncio
@@ -83,7 +62,13 @@ last_failure: Final = ContextVar[Failure | None]("failed", default=None)
 
 
 def prevent_repeat(request: ClientRequest, error: Exception) -> None:
-    """Remember a request's connection error, which the caller must then raise."""
+    """Remember a request's connection error, which the caller must then raise.
+
+    After such an error, aiohttp repeats an idempotent request by running the middlewares again. A
+    balanced call has already made its own retries, so that would exceed ``max_attempts``, or send a
+    used-up generator as an empty body. The repetition is a new request object with the same
+    ``call_identity``, for which ``raise_if_repeat`` raises the error again.
+    """
     if call_identity(request) is None:
         # A repetition could not be recognized. Prevent it by raising the base class of the
         # connection errors, after which aiohttp does not repeat a request.
@@ -254,12 +239,6 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
 
 
 class _AiohttpCall(AsyncCall[ClientResponse]):
-    """One call to a service. The base class picks the instances, and retries failed attempts.
-
-    The base class also keeps the time limits: ``ends_s`` is the time at which the whole call
-    expires, and ``limit_s`` is how long the current attempt may wait for its response to start.
-    """
-
     status_field = "status"
 
     def __init__(
@@ -298,7 +277,6 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         return bytes_of(body)
 
     async def send(self, endpoint: TrackedEndpoint) -> ClientResponse:
-        """Make one attempt at an instance, and return its response."""
         request: Any = self._request
         url = self._url
         service = self.route.service
@@ -418,7 +396,6 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         return response.connection is not None
 
     def follow(self, response: ClientResponse, body: OpenBody) -> None:
-        """Tell ``body`` when the response's body ends, which also ends the attempt."""
         assert response.connection is not None
         if is_websocket(response.status, response.headers):
             follow_websocket(response.connection, body)

@@ -2,19 +2,12 @@
 
 A middleware can see neither a request's timeouts nor its connection. This module therefore wraps
 ``connect`` of the session's connector. The wrapper does not affect requests to other hosts.
-
 A request has the instance's address only while it connects, so tracers and middlewares see its URL.
 
-aiohttp keeps the connections to all hosts in one pool. The wrapper lists those of each instance in
-a ``ConnectionGroup``, and stores a ``ConnectionState`` on each connection's *protocol*, which is
-the object that lasts as long as the socket.
-
-Tracks which of aiohttp's connections lead to which instance, and whether they can be reused.
-
 aiohttp keeps the connections to all hosts in one pool. It has two objects for a connection: a
-*protocol*, which lasts as long as the socket, and a ``Connection``, which lends the protocol to one
+protocol, which lasts as long as the socket, and a ``Connection``, which lends the protocol to one
 request. A ``ConnectionGroup`` lists the protocols of one instance, so that they can be closed
-together. A ``ConnectionState`` holds the facts that the rules in ``_calls.reuse`` need.
+together. Each protocol has a ``ConnectionState``, with the facts for ``_calls.reuse``.
 """
 
 import asyncio
@@ -89,11 +82,9 @@ class ConnectionState(msgspec.Struct):
     instances: ServicePool
     """The current instances of the service."""
     endpoint: TrackedEndpoint
-    """The instance to which the connection leads."""
     responded_s: float = inf
     """The time of the latest response, or infinity if there has been none."""
     was_chunked: bool = False
-    """Whether the latest response was chunked."""
     chunked_content_type: str = ""
     """The content type of the latest chunked response."""
 

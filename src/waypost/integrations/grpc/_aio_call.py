@@ -1,13 +1,11 @@
 """Carries out one RPC of an asyncio channel on the instances of a service.
 
-``run_rpc`` finds the service and prepares an ``AioGrpcCall``. A unary RPC then runs in that call's
-retry loop. A streaming RPC is handled by ``run_stream``, and is not retried once it is open.
-
-The call objects that the stubs of an asyncio channel return.
-
 A ``grpc.aio`` stub is not a coroutine function. It returns a call object at once, but picking an
-instance may have to wait for the registry. These classes therefore stand in for gRPC's own call
-object, and pass their methods on to it once it exists.
+instance may have to wait for the registry. A ``DeferredCall`` therefore stands in for gRPC's own
+call object, and passes its methods on to that once it exists.
+
+It awaits ``run_rpc``, which finds the service and prepares an ``AioGrpcCall``. A unary RPC then runs
+in that call's loop. A streaming RPC is handled by ``run_stream``.
 """
 
 import asyncio
@@ -33,8 +31,6 @@ _LOCAL_CANCELLATIONS = ("Locally cancelled by application!", "Cancelled upon gar
 
 
 class AioGrpcCall(GrpcCall, AsyncCall[Any]):
-    """One call on an asyncio channel, with all of its attempts."""
-
     async def send(self, endpoint: TrackedEndpoint) -> Any:
         """Make one attempt of a unary call. Return gRPC's call object and the response."""
         if channel := self.channel_to_connect(endpoint):

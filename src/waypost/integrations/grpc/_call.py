@@ -1,14 +1,11 @@
 """One call on a gRPC channel to a service, shared by the blocking and asyncio channels.
 
-A call makes one or more *attempts*, each on the subchannel of one instance. The base class
-``BalancedCall`` picks the instances and decides about retries. This module tells it what gRPC's
-errors mean, above all whether a request is *unsent*: no servicer has seen it, so a retry is safe.
-
-Opens a gRPC stream or future on one instance, and records how it ends.
+``GrpcCall`` tells ``BalancedCall`` what gRPC's errors mean, above all whether a request is unsent:
+no servicer has seen it, so a retry is safe.
 
 The caller gets a stream or a future before its outcome is known, so it cannot be retried once it is
-open. Another instance is therefore tried only while connecting. This module does no waiting itself,
-so that the blocking and the asyncio channel can share it.
+open. ``StreamOrFuture`` therefore tries another instance only while connecting. It does no waiting
+itself, so that both channels can share it.
 """
 
 import re
@@ -54,18 +51,7 @@ def _pushback_in(trailers: Any) -> object:
 
 
 class GrpcCall(BalancedCall[Any]):
-    """One invocation of an RPC method.
-
-    A plain unary call runs in the retry loop of ``_calls.loops``. A stream or a future is driven by
-    a ``StreamOrFuture`` instead.
-
-    These attributes come from the base class:
-
-    - ``ends_s`` is the time at which the whole call expires, or infinity.
-    - ``limit_s`` is the timeout of the current attempt.
-    - ``has_others`` says whether the service has more instances than the call has made attempts.
-    - ``is_timed`` says whether an attempt's duration counts as a latency, unlike that of a stream.
-    """
+    """One invocation of an RPC method. A stream or a future is run by a ``StreamOrFuture``."""
 
     is_grpc = True
     _unsent_error: Exception | None = None
@@ -134,7 +120,6 @@ class GrpcCall(BalancedCall[Any]):
 
     @property
     def no_instance_code(self) -> StatusCode:
-        """The status of a call that has found no instance."""
         return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
 
     def attempt_options(self) -> dict[str, Any]:
@@ -183,7 +168,6 @@ class GrpcCall(BalancedCall[Any]):
             self._unsent_error = error
 
     def classify(self, error: Any) -> Outcome:
-        """Return the outcome of an attempt that has raised ``error``."""
         if not self.is_response(error):  # The caller is at fault, as with an invalid argument.
             return "client_error"
         if error is self._unsent_error:
@@ -212,15 +196,12 @@ class GrpcCall(BalancedCall[Any]):
         return kind
 
     def is_refusal(self, error: Any) -> bool:
-        """Return True if the instance has refused the connection."""
         return "refused" in (error.details() or "")
 
     def retry_at_s(self, error: Any) -> float | None:
-        """Return the time from which the server invites a retry, or None if it names none."""
         return retry_time_s(_pushback_in(error.trailing_metadata()), monotonic())
 
     def name_of(self, error: Any) -> str:
-        """Return the error's name for reports, such as "UNAVAILABLE" or "ValueError"."""
         return str(error.code().name) if self.is_response(error) else super().name_of(error)
 
 
@@ -241,7 +222,6 @@ class StreamOrFuture:
     """
 
     _attempt: StartedCall | None = None
-    """The attempt that is in flight."""
     _unreachable: TrackedEndpoint | None = None
     """The latest instance whose connection has failed."""
     _has_given_up = False
@@ -340,7 +320,6 @@ class StreamOrFuture:
     def _record_status(
         self, attempt: StartedCall, code: StatusCode, details: str, trailers: Any
     ) -> None:
-        """End an attempt with the outcome that its gRPC status stands for."""
         call = self._call
         outcome = call.outcome_of_status(code, details, trailers)
         has_instance_failed = outcome not in FINAL_OUTCOMES  # It is no success or client error.

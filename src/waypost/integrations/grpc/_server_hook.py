@@ -1,13 +1,10 @@
-"""Measures the calls of a gRPC server, which may be synchronous or use asyncio.
+"""Measures the calls of a gRPC server, and rejects those that were meant for another service.
 
-Only a unary call has a latency, can be overdue, and counts as failed if its caller gives up. For a
-stream, a cancellation or a deadline is the usual end. Waypost's clients count calls the same way.
+The server may be synchronous or use asyncio. Only a unary call has a latency, can be overdue, and
+counts as failed if its caller gives up. For a stream, a cancellation or a deadline is the usual
+end. Waypost's clients count calls the same way.
 
 ORCA is the format in which a gRPC server reports its load to balancers, in a call's trailers.
-
-Rejects the gRPC calls that were meant for another service.
-
-The preparation that synchronous and asyncio servers share.
 """
 
 import functools

@@ -1,7 +1,4 @@
-"""Load balancing for ``grpc.aio`` clients, and registration of ``grpc.aio`` servers.
-
-Registers a ``grpc.aio`` server and measures its calls.
-"""
+"""Load balancing for ``grpc.aio`` clients, and registration of ``grpc.aio`` servers."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,17 +1,11 @@
 """Patches gunicorn, so that the application that it serves is registered as one instance.
 
-One process *owns* the instance, which means that it registers and drains it. Each worker only
-reports its state to the owner. Under ``waypost run``, that command is the owner. Otherwise,
-gunicorn's master (the ``Arbiter``) is the owner if it knows the service name, so that the instance
-survives the replacement of all workers.
+Each worker only reports its state to the registrar. Under ``waypost run``, that is the command.
+Otherwise, it is gunicorn's master (the ``Arbiter``) if that knows the service name, so that the
+instance survives the replacement of all workers.
 
-The master learns service names from two sources:
-
-- ``automatic``, a global dictionary of service names and their options. It is filled without a
-  change to the application, for example by ``waypost.gunicorn.registered`` in gunicorn's
-  configuration file.
-- The *hooks* of the application, if gunicorn preloads it in the master. A hook is the object that
-  a call such as ``waypost.wsgi.registered(app, "orders")`` attaches to an application.
+The master learns the names from ``automatic``, which ``waypost.gunicorn.registered`` fills in
+gunicorn's configuration file, and from the hooks of the application, if gunicorn preloads it.
 """
 
 import os

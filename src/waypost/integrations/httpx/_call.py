@@ -1,7 +1,4 @@
-"""One httpx or httpx2 request to a service, with its attempts on one or more instances.
-
-The base classes ``SyncCall`` and ``AsyncCall`` run the retry loop. The classes here send a single
-attempt, and describe the library's requests, responses and errors to that loop.
+"""One httpx or httpx2 request to a service: how to send an attempt, and what its errors mean.
 
 Small responses to idempotent requests are read eagerly, so that a truncated body can be retried.
 """
@@ -40,7 +37,6 @@ class TransportState(msgspec.Struct, frozen=True):
     """The state that the client's transport shares with the calls that it makes."""
 
     library: HttpxLibrary
-    """The httpx or httpx2 module, together with Waypost's subclasses of its types."""
     router: CallRouter
     pools: InstancePools[Any]
     """An ``InstanceTransport`` for each instance, which holds the connections to it."""
@@ -71,9 +67,6 @@ class _HttpxCall(BalancedCall[Any]):
     Attributes:
         module: The library that has made the request, httpx or httpx2.
         timeouts: The caller's own timeouts, by phase.
-        limit_s: The base class's time limit for the current attempt, until the response headers.
-        checks_age: Whether the base class wants to avoid long-idle connections, which the server
-            may be closing. It does so for some calls that cannot be retried.
     """
 
     status_field = "status_code"

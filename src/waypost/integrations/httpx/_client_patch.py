@@ -1,9 +1,8 @@
 """Patches httpx and httpx2, so that every client can call hosts that end in ".waypost".
 
 The patch is on the libraries' network transports, which custom transports extend or wrap. On its
-first request to a service, a transport gets an *adapter*, which is a load-balancing transport with
-the same settings. The transport stores the adapter in an attribute, and closes it when it is closed
-itself.
+first request to a service, a transport gets an adapter from ``_transports`` with the same settings.
+The transport stores the adapter in an attribute, and closes it when it is closed itself.
 
 The functions that need no client, such as ``httpx.get``, are patched too, but only for speed.
 """

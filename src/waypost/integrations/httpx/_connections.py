@@ -1,30 +1,11 @@
 """The connections from httpx and httpx2 to instances.
 
 A request keeps the URL with the service name, because tracers and mocks read it. To reach an
-instance anyway, the *network backend* of the instance's transport is replaced. That is the object
+instance anyway, the network backend of the instance's transport is replaced. That is the object
 with which httpcore, the layer below httpx, opens sockets.
 
-A request must also avoid connections that the server may be about to close. The modules
-``_idle_connections`` and ``_chunked_responses`` handle the two causes of that.
-
-Keeps httpx requests off connections that have been idle for too long.
-
-A server may close such a connection just as a request is sent (see ``_calls.reuse``). httpcore, the
-layer below httpx, has no option for a single request to avoid old connections. However, it treats
-a readable idle connection as closed, and replaces it. This module makes use of that:
-
-1. After a connection's first response, ``record_response_time`` replaces the ``get_extra_info``
-   method of its stream with an ``_ExtraInfo``.
-2. Before each request, ``InstanceTransport`` sets ``endpoint_to_check``.
-3. httpcore calls ``get_extra_info("is_readable")`` before it reuses a connection. ``_ExtraInfo``
-   answers True if the connection is too old.
-
-Keeps httpx requests off connections that a server closes after a chunked response.
-
-Some servers close the connection just after each streamed response, without announcing it. The next
-request on that connection would be lost. ``_calls.reuse.Reuse`` remembers whether a server does so,
-and then calls the server *distrusted*. This module gives it two kinds of evidence: a connection
-that is closed at the end of a body, and a request that is lost just after a body.
+A request must also avoid a connection that the server may be about to close. ``_ExtraInfo`` and
+``ChunkedResponses`` apply the two rules of ``_calls.reuse``.
 """
 
 import asyncio
@@ -89,7 +70,12 @@ def record_response_time(response: Any) -> Any:
 
 
 class _ExtraInfo:
-    """A stream's ``get_extra_info``, which reports a connection as readable if it is too old."""
+    """A stream's ``get_extra_info``, which reports a connection as readable if it is too old.
+
+    httpcore has no option for a single request to avoid old connections. However, it asks for
+    "is_readable" before it reuses one, and replaces a readable connection. ``record_response_time``
+    installs this object after a connection's first response.
+    """
 
     responded_s = inf
     """The time of the latest response on the connection."""
@@ -111,11 +97,10 @@ class _ExtraInfo:
 
 
 class ChunkedResponses:
-    """Tracks the chunked responses from one instance.
+    """Collects the evidence that an instance closes its connections after chunked responses.
 
-    Attributes:
-        reuse: What is known about whether the server closes its connections after them.
-        last_ended_s: The time at which the latest chunked response ended.
+    That is a connection which is closed at the end of a body, or a request which is lost just
+    after one.
     """
 
     def __init__(self, module: Any, reuse: Reuse) -> None:
@@ -207,8 +192,8 @@ class InstanceTransport:
     def handle_request(self, request: Any, endpoint: TrackedEndpoint | None) -> Any:
         """Send a request with a blocking transport.
 
-        ``endpoint`` is the balancer's record of the instance if the request must avoid connections
-        that have been idle for long. With None, the request may use any connection.
+        ``endpoint`` is the instance if the request must avoid connections that have been idle for
+        long. With None, the request may use any connection.
         """
         server_closes_connections = self.chunked_responses.reuse.is_distrusted
         if server_closes_connections and "upgrade" not in request.headers:

@@ -2,12 +2,6 @@
 
 Each library accepts only subclasses of its own types, so ``HttpxLibrary`` combines these classes
 with the base classes of one library.
-
-Lets the balancer observe a WebSocket that was opened with httpx.
-
-After the upgrade, the caller reads and writes through the response's ``network_stream``. These
-classes wrap that stream (``_target``) and report its data and its end to an ``OpenWebSocket``
-(``_socket``).
 """
 
 from collections.abc import AsyncIterator, Iterator
@@ -35,8 +29,6 @@ class _HttpcoreStream(SocketProxy):
 
 
 class SyncNetworkStream(_HttpcoreStream):
-    """A replacement for the ``network_stream`` extension of a blocking httpx response."""
-
     def read(self, *arguments: Any, **options: Any) -> bytes:
         try:
             return self._note_read(self._target.read(*arguments, **options))
@@ -50,8 +42,6 @@ class SyncNetworkStream(_HttpcoreStream):
 
 
 class AsyncNetworkStream(_HttpcoreStream):
-    """A replacement for the ``network_stream`` extension of an asynchronous httpx response."""
-
     async def read(self, *arguments: Any, **options: Any) -> bytes:
         try:
             return self._note_read(await self._target.read(*arguments, **options))
@@ -83,10 +73,7 @@ class _InstanceUrl:
 
 
 class _FollowedStream:
-    """A response stream that reports its reads and its end to an ``OpenBody``.
-
-    Through the ``OpenBody``, a call that has returned its response learns how the body ends.
-    """
+    """A response stream that reports its reads and its end to an ``OpenBody``."""
 
     def __init__(self, stream: Any, body: OpenBody) -> None:
         self._stream = stream

@@ -115,8 +115,6 @@ class InstanceAdapter(HTTPAdapter):
 
 
 class _RequestsCall(Urllib3Call[requests.Response]):
-    """One balanced call. The base class runs the retry loop, and calls ``send`` per attempt."""
-
     status_field = "status_code"
 
     def __init__(

@@ -1,20 +1,11 @@
-"""Load-balancing code that the urllib3 and requests integrations share.
-
-The information that a balanced call and its urllib3 connection exchange.
-
-urllib3 stands between the two, and passes on no extra arguments. The call therefore puts the
-settings of each attempt into ``current_attempt``, where the connection reads them. In the other
-direction, the connection marks the errors after which the request was certainly not sent.
-
-Reports the reads and the end of a streamed urllib3 response to an ``OpenBody``.
-
-A call has already returned when its body is read. The ``OpenBody`` tells the balancer when the body
-ends, and whether it broke. Responses of requests are covered too, because they wrap urllib3's.
-
-Applies the user's own urllib3 ``Retry`` to a call by name, for urllib3 and requests.
+"""One balanced call through urllib3 or requests, and the user's own ``Retry`` around it.
 
 The ``Retry`` treats a whole balanced call as one request. Only the result of that call is passed to
 ``Retry.increment``, so statuses, methods, backoff and errors mean the same as in a call by address.
+
+urllib3 stands between a call and its connection, and passes on no extra arguments. The call
+therefore puts the settings of each attempt into ``current_attempt``, where the connection reads
+them. In the other direction, the connection marks the errors after which nothing was sent.
 """
 
 from collections.abc import Callable, Generator, Mapping
@@ -88,7 +79,6 @@ def is_unsent(error: object, call_id: int) -> bool:
 
 
 def is_open(response: object) -> bool:
-    """Return True if a part of the response body has yet to be received."""
     return type(response) is HTTPResponse and not response.isclosed()
 
 
@@ -158,9 +148,8 @@ for _method in ("read1", "shutdown"):  # Older versions lack these, and callers 
 
 
 class Urllib3Call(SyncCall[_R]):
-    """One balanced call through urllib3 or requests. ``_R`` is the library's response type.
+    """One balanced call. ``_R`` is the library's response type.
 
-    ``SyncCall`` runs the attempts, and uses the methods here to inspect the request and its errors.
     A subclass implements ``send``. The subclass for requests also overrides ``raw``, ``cause``,
     ``is_seen_by_retry`` and ``exhausted``, because requests wraps urllib3's responses and errors.
     """

@@ -1,4 +1,4 @@
-"""The connection and pool classes through which urllib3 and requests reach an instance.
+"""The manager, the pools and the connections through which urllib3 and requests reach an instance.
 
 Pools and connections keep the host of the caller's URL, because tracers and mocks read it. Only the
 socket goes to the instance. The classes have the same names as urllib3's own, because the names
@@ -6,13 +6,6 @@ appear in error messages.
 
 The test tool vcrpy replaces urllib3's connection classes with stubs while it records or replays
 requests. The classes here must not inherit from those stubs, but the pools must use them.
-
-The behavior that a urllib3 connection to an instance needs for a balanced call.
-
-An *attempt* sends a call's request to one instance. urllib3 cannot pass its settings to the
-connection, so the connection reads them from the context variable ``current_attempt``.
-
-The ``PoolManager`` through which urllib3 and requests send to one instance.
 """
 
 import http.client
@@ -54,7 +47,6 @@ class InstanceConnection(_Base):
     address: tuple[str, int]
     """The host and port of the instance. The pool sets this attribute."""
     _was_chunked = False
-    """Whether the previous response was chunked."""
     _chunked_content_type = ""
     """The content type of the latest chunked response."""
     _responded_s = inf
@@ -163,11 +155,7 @@ class HTTPSConnectionPool(RedirectedPool, urllib3.HTTPSConnectionPool):
 class InstanceManager(urllib3.PoolManager):
     """The pools of one instance, which connect to that instance for any URL.
 
-    A pool keeps the host of the caller's URL, because tracers and mocks read it. Only its sockets
-    go to the instance.
-
     Attributes:
-        destination: The instance's address and name.
         host_header: The ``Host`` to add to requests, or "" if urllib3 derives the right one.
     """
 
@@ -197,7 +185,6 @@ class InstanceManager(urllib3.PoolManager):
         scheme: str | None = "http",
         pool_kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        """Return the pool for a URL's host and port."""
         # The lookup omits the scheme, because "http" and "https" calls have separate managers.
         lookup = host, port, pool_kwargs, self.connection_pool_kw.copy()
         latest_lookup, pool = self._latest

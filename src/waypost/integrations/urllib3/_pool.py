@@ -62,8 +62,6 @@ class NamedPool(HTTPConnectionPool):
 
 
 class _PoolCall(Urllib3Call[BaseHTTPResponse]):
-    """One balanced call. The base class runs the retry loop, and calls ``send`` per attempt."""
-
     status_field = "status"
 
     def __init__(
