@@ -42,12 +42,12 @@ def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
         return msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as error:
         raise _field_error(str(error), kind) from None
+    except RecursionError:
+        raise Invalid("The request body is nested too deeply.", field="body") from None
     except UNDECODABLE as error:
         why = str(error).removeprefix("JSON is malformed: ")
         message = f"The request body is not valid JSON: {why}. Send a JSON object in UTF-8."
         raise Invalid(message, field="body") from None
-    except RecursionError:
-        raise Invalid("The request body is nested too deeply.", field="body") from None
 
 
 def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
