@@ -16,7 +16,7 @@ from waypost._protocol.native.commands import (
 )
 from waypost._server.registry.writes.queue import WriteQueue
 
-_INTERVAL_NS: Final = 1_000_000_000
+_TOKEN_INTERVAL_NS: Final = 1_000_000_000
 """The minimum interval between log entries that purge revoked identities or expire tokens.
 
 Without this limit, the leader could propose such an entry on every tick.
@@ -42,13 +42,13 @@ class TokenExpiry:
 
     def tick(self, now_ns: int) -> None:
         """Propose the commands that are due."""
-        may_purge = now_ns - self._purged_ns >= _INTERVAL_NS
+        may_purge = now_ns - self._purged_ns >= _TOKEN_INTERVAL_NS
         # The request that revoked an identity may have failed before the purge was complete.
         if may_purge and self._writes.catalog.identities.revoked:
             self._purged_ns = now_ns
             self._propose(PurgeRevoked())
 
-        if now_ns - self._expired_ns >= _INTERVAL_NS:
+        if now_ns - self._expired_ns >= _TOKEN_INTERVAL_NS:
             self._expire_credentials(now_ns)
 
     def _expire_credentials(self, now_ns: int) -> None:
