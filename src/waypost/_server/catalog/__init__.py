@@ -1,24 +1,23 @@
 """The catalog, a deterministic state machine to which every node applies the same log.
 
-Each layer imports only the layers listed before it:
+``state`` defines ``Catalog``, which holds the ``tables`` and reads them. Only ``apply.apply_entry``
+changes it. A log entry is a batch of *writes*. A write is a list of commands, and each command has
+an *outcome*, which is a number, bytes or a refusal. A registration takes these steps:
 
-- ``tables``: one module per table, with its rows and indexes
-- ``state``: ``Catalog``, which holds the tables and the methods that read them
-- the command handlers: ``ownership``, ``lock_sessions``, ``checks``, ``nodes``, ``instances``,
-  ``leases``, ``identities``, ``tokens``, ``workloads``, ``token_expiry``, ``configure``, ``trust``,
-  ``draft``, ``events`` and ``transactions``
-- ``apply``: ``apply_entry``, which dispatches each command of a log entry to its handler
+1. ``apply`` advances the time, and ``deduplication`` skips the write if it is a retry.
+2. If the write names an identity, ``quotas`` checks that the instance fits, and notes its *owner*,
+   the identity that has written it.
+3. ``apply.COMMANDS`` selects the handler, here ``register`` in ``instances/registrations.py``.
+4. The handler stores the record in ``tables/services.py``, encoded as a *row* (see ``rows``).
+5. ``apply`` adds the change to the ``history``, and returns it in an ``Applied``, from which the
+   node responds to the client and notifies the watchers.
 
-These layers use ``rows`` (encoded records), ``eviction`` (the table of evictions),
-``deduplication`` (retried writes) and ``history`` (recent changes). ``snapshot_format`` encodes the
-whole catalog, with the help of ``snapshot_frames``, ``snapshot_writer`` and ``snapshot_loader``.
+The other handlers are in ``instances``, ``routing``, ``configuration``, ``access``, ``keys`` and
+``transactions``. ``eviction`` decides when a silent instance is given up, and ``snapshot_format``
+encodes the whole catalog.
 
-The handlers of checks use ``check_states``, ``check_effects`` and ``confirmations``, and those of
-instances use ``incarnations``. ``deduplication`` uses ``write_windows``, ``bulk_outcomes`` and
-``client_fairness``.
-
-``permissions`` authorizes commands, and ``request_permissions`` authorizes native requests. They
-use ``service_access`` and ``session_ids``, and ``denials`` builds their errors.
+*Cluster time* is the highest timestamp of the applied entries. All times here are cluster time,
+unless their name or docstring says that they come from a wall clock.
 
 Invariant: the same entries produce the same state, outcomes and snapshot bytes in every process.
 Code in this package must therefore never read a clock, generate random numbers, iterate over a set

@@ -1,12 +1,8 @@
 """Apply log entries to the catalog.
 
-``apply_entry`` is the only function that modifies the catalog. Every command that can be decoded
-produces an outcome, which may be a refusal. Entries are applied in index order, and an entry's
-index becomes the revision of everything that it changes. The current time is the highest entry
-timestamp applied so far, so the system clock is never read.
-
-An entry contains a batch of client writes, which the code calls *parts*. Each write is a list of
-commands. ``COMMANDS`` maps the type of a command to its handler.
+Every command that can be decoded produces an outcome, which may be a refusal. Entries are applied
+in index order, and an entry's index becomes the revision of everything that it changes. The writes
+of an entry are in its field ``parts``.
 """
 
 from collections.abc import Callable
@@ -246,4 +242,3 @@ def _command_type(handler: _Handler) -> type:
 
 
 COMMANDS: Final[dict[type, _Handler]] = {_command_type(handler): handler for handler in _HANDLERS}
-"""The handler of each command type."""

@@ -1,47 +1,27 @@
 """Deduplicate retried writes, so that each write is applied at most once.
 
 A client that loses its connection does not know whether its last writes were applied. It retries
-them, possibly on another node, with the same origin (the client id and a sequence number). The
-catalog keeps a *window* of each client's most recent writes and their outcomes, and responds to a
-duplicate with the saved outcome. See RIFL (Lee et al., SOSP 2015) and section 6.3 of Ongaro's Raft
-thesis.
+them, possibly on another node, with the same origin (the client id and a sequence number).
+``Origins`` keeps a *window* of each client's most recent writes, and responds to a duplicate with
+the saved outcome. See RIFL (Lee et al., SOSP 2015) and section 6.3 of Ongaro's Raft thesis.
 
-Both the size of a window and the number of clients are bounded. A write that is older than its
-client's window may or may not have been applied, so it is refused. A window expires when its client
-has stopped writing, and a client without a window is treated as new.
+To save memory, a window is a flat deque with three items per write: its sequence number, the
+revision at which it was applied, and its outcome. For example, ``[7, 120, 0, 8, 125, None]`` says
+that write 7 was applied at revision 120 with the outcome 0, and write 8 at revision 125 with
+outcomes that are not one number. Those, such as refusals, are in the ``BulkTable``.
 
-A window (see ``write_windows``) holds only numbers. All other outcomes, such as refusals and those
-of multi-command writes, are saved in a second table, the *bulk* table (see ``bulk_outcomes``).
+A full window discards its oldest write. A write that is older than its client's window may or may
+not have been applied, so it is refused. A window expires when its client has stopped writing, and a
+client without a window is treated as new.
+
+The windows and the bulk table are bounded, and evict their oldest entries. If one tenant dominates
+a table, however, it loses its own entries, so that it cannot push out those of other tenants.
 
 Invariants:
 
 - Windows are ordered by the time of each client's last new write.
 - A window is never empty. It holds the client's highest applied sequence numbers, in order.
 - A duplicate changes nothing, including the order of the windows.
-
-Save the outcomes of writes that are more than one number, so that a retry gets them again.
-
-``deduplication`` stores a single numeric outcome directly with the client's recent writes. Refusals
-and the outcomes of multi-command writes go into this *bulk* table, which limits both the number of
-outcomes and their size. A full table evicts old writes.
-
-Choose the entries that a full table of ``deduplication`` evicts.
-
-Each entry belongs to a client. A client belongs to an identity, and an identity to a *tenant*,
-which is a group of identities that share their limits (see the module ``tenants``).
-
-Normally the oldest entries are evicted. If one tenant dominates the table, however, that tenant
-loses its own entries, so that it cannot push out those of other tenants.
-
-The format in which ``deduplication`` stores the recent writes of one client, its *window*.
-
-To save memory, a window is a flat deque with three items per write: the sequence number that the
-client gave to the write, the revision at which it was applied, and its outcome. For example,
-``[7, 120, 0, 8, 125, None]`` says that write 7 was applied at revision 120 with the outcome 0, and
-write 8 at revision 125 with outcomes that are stored elsewhere.
-
-The writes are sorted by sequence number, and a window is never empty. Adding a write to a full
-window discards the oldest one.
 """
 
 from bisect import bisect_left
@@ -101,7 +81,6 @@ _OUTCOME: Final = 2
 NEWEST_SEQ: Final = -FIELDS
 """The index of the highest sequence number in a window, for code that cannot afford a call."""
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
-"""The length of a full window."""
 
 CLIENTS_MAX: Final = 65_536
 """The maximum number of clients whose recent writes are tracked.
@@ -202,7 +181,6 @@ class BulkTable:
         add_count(self._bytes_by_identity, identity_of_client(client), -size)
 
     def trim(self) -> None:
-        """Evict old writes until the table is within its limits."""
         while self._count > self._count_max or self._bytes > BULK_BYTES_MAX:
             for oldest in _keys_to_evict(self.writes, self._bytes_by_identity, _identity_of_write):
                 self.drop(oldest)
@@ -214,11 +192,9 @@ def _identity_of_write(write: WriteId) -> str:
 
 
 class SavedWrite(NamedTuple):
-    """What a window remembers about a write."""
-
     revision: Revision
     outcome: int | None
-    """None for a refusal or a multi-command write, whose outcomes are in ``bulk_outcomes``."""
+    """None for a refusal or a multi-command write, whose outcomes are in the ``BulkTable``."""
 
 
 def _from_fields(fields: list[int | None]) -> Window:
@@ -236,7 +212,6 @@ def _with_write(window: Window | None, seq: int, revision: Revision, outcome: in
 
 
 def _find_write(window: Window, seq: int) -> SavedWrite | None:
-    """Return the write with a sequence number, or None if it is not in the window."""
     seqs = list(_column(window, _SEQ))
     if seq not in seqs:
         return None
@@ -361,11 +336,9 @@ class Origins:
         self.previous_expiry_revision = index
 
     def restore_window(self, client: str, fields: list[int | None]) -> None:
-        """Restore a client's recent writes from a snapshot."""
         self._windows[client] = _from_fields(fields)
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
-        """Restore the outcomes of a multi-command write from a snapshot."""
         self._bulk.put(client, seq, len(outcomes), _encode(outcomes))
 
     def drop_outcomes(self, identities: set[str]) -> None:

@@ -2,8 +2,8 @@
 
 An instance is *silent*, which the APIs show as suspect, while the registry has no sign of life from
 it. That begins when its connection breaks, its lease or TTL check expires, its agent's session
-expires, a probe cannot reach it or times out (see ``timeouts``), or a backup restores it. An
-instance that is not silent is *heard*. A silent instance gets calls only if no heard one can
+expires, a probe cannot reach it or times out (see ``review_timeouts``), or a backup restores it.
+An instance that is not silent is *heard*. A silent instance gets calls only if no heard one can
 replace it (see ``_protocol.routing.ranking``).
 
 A silent provider may only have lost its route to the registry. The table therefore keeps an

@@ -1,9 +1,9 @@
 """The history of recent instance changes, with their author, time, reason and protocol.
 
-A watch that reconnects uses the history to catch up on missed changes. Each change stores the
-encoded record (the *row*) of its instance. Rows are highly repetitive, so a few hundred of them are
-compressed together into a block. Each block lists the services that it contains, so a query
-decompresses only the relevant blocks.
+A watch that reconnects uses the history to catch up on missed changes. Each change stores the row
+of its instance. Rows are highly repetitive, so a few hundred of them are compressed together into a
+block. Each block lists the services that it contains, so a query decompresses only the relevant
+blocks.
 
 The history is included in snapshots. The same log always produces the same blocks.
 
@@ -79,7 +79,6 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
 
     revision: Revision = 0
     at_ms: int = 0
-    """The cluster time of the entry."""
     wall_ms: int = 0
     """The Unix time of the entry according to the leader's clock, or 0 if it was not recorded."""
     changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
@@ -148,11 +147,9 @@ class History:
         self._size = 0
         """The uncompressed size of ``blocks`` in bytes."""
         self._latest_count = 0
-        """The number of changes in ``latest``."""
         self._latest_packed = bytearray(_LIST_HEAD.size)
         """``latest`` in MessagePack, after room for the array header that ``_close_block`` sets."""
         self._latest_services: dict[ServiceName, None] = {}
-        """The services that ``latest`` changes."""
         self._compress = zstandard.ZstdCompressor(level=1).compress
 
     def __len__(self) -> int:
@@ -218,7 +215,6 @@ class History:
             self.begin_after(oldest.revision, oldest.at_ms)
 
     def _is_overfull(self) -> bool:
-        """Return True if the oldest block must be dropped."""
         count_without_oldest = self._count - self.blocks[0].count
         return count_without_oldest >= self._changes_max or self._size > BYTES_MAX
 

@@ -1,4 +1,4 @@
-"""Encode records as *rows*, the MessagePack bytes in which the catalog stores them.
+"""Encode records as rows, the MessagePack bytes in which the catalog stores them.
 
 A decoded record needs eight allocations, while a row needs one and less than half the memory. The
 history and snapshots store rows unchanged. Records are decoded on every read.
@@ -22,10 +22,7 @@ Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
 _UNCONFIRMED_MARK: Final = pack("restore")
-"""The bytes that the row of every unconfirmed instance contains.
-
-An instance is *unconfirmed* if it comes from a backup and has not been heard from since.
-"""
+"""The bytes that the row of every unconfirmed instance contains."""
 
 
 class _InstanceHead(msgspec.Struct, array_like=True, gc=False):
@@ -101,7 +98,6 @@ class Records:
         return map(unpack, self.rows())
 
     def services(self) -> Iterator[ServiceName]:
-        """Yield the names of the services."""
         return map(self._names.__getitem__, self._included)
 
     def rows(self) -> Iterator[Row]:

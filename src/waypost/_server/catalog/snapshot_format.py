@@ -5,8 +5,7 @@ payload``. The checksum is the CRC-32 of the payload, seeded with the checksum o
 frame, so missing, repeated and reordered frames are detected as well as damaged ones. The stream
 is handed over in *chunks* of bytes, whose boundaries have no meaning.
 
-``snapshot_frames`` defines the payloads. ``snapshot_writer`` produces them from a catalog, and
-``snapshot_loader`` rebuilds a catalog from them.
+The package ``snapshots`` defines, produces and reads the payloads.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -47,7 +46,6 @@ A frame holds at most one large row, and no row reaches half of this size. A lar
 frame therefore indicates corruption.
 """
 _HEADER_BYTES: Final = 8
-"""The size of a frame header, which has a 4-byte length and a 4-byte checksum."""
 
 
 _encoder = msgspec.msgpack.Encoder()

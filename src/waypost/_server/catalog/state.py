@@ -1,12 +1,4 @@
-"""The catalog's data and read methods. All modifications go through the ``apply`` module.
-
-The catalog is the replicated state of the registry. Every node builds it by applying the same log
-entries, and a *revision* is the index of such an entry. *Cluster time* is the time in those
-entries, so it is the same on every node.
-
-An *incarnation* is a number that tells the registrations of one instance id apart. An *attachment*
-is a number that a session gets each time that it is attached to a node.
-"""
+"""The catalog's data and read methods. All modifications go through ``apply``."""
 
 from collections.abc import Callable, Iterator, Mapping
 
@@ -67,8 +59,6 @@ class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class StoredApplication(msgspec.Struct, frozen=True, array_like=True):
-    """The record of a deployed application."""
-
     record: ApplicationRecord
     written_ms: int
     """The cluster time of the latest write."""
@@ -119,7 +109,6 @@ class Applied(msgspec.Struct):
     """Whether the identities, the security mode or the trusted nodes changed."""
 
     def touch(self) -> Touched:
-        """Return ``touched``, creating it on first use."""
         if self.touched is None:
             self.touched = Touched()
         return self.touched
@@ -216,7 +205,6 @@ class Catalog:
 
     @property
     def mode(self) -> AuthMode:
-        """The registry's security mode."""
         if self.identities.is_enforced:
             return "enforced"
         return "mixed" if self.trust.is_secured else "open"
@@ -263,7 +251,6 @@ class Catalog:
         return self.services.by_name.get(name)
 
     def find(self, name: ServiceName, instance_id: InstanceId) -> Record | None:
-        """Return the record of an instance, or None if it is not registered."""
         service = self.services.by_name.get(name)
         return None if service is None else service.get(instance_id)
 
@@ -272,7 +259,6 @@ class Catalog:
         return self.routing_rules.get(name)
 
     def call_settings(self, name: ServiceName) -> CallSettings:
-        """Return the call settings of a service."""
         calls = self.declarations.of(name).calls or NO_CALL_SETTINGS
         return msgspec.structs.replace(calls, mtls=True) if name in self.enforced else calls
 
@@ -295,7 +281,6 @@ class Catalog:
         return map(unpack, self.rows(name))
 
     def rows(self, name: ServiceName) -> list[Row]:
-        """Return the encoded records of a service."""
         service = self.services.by_name.get(name)
         return [] if service is None else list(service.rows.values())
 

@@ -75,8 +75,8 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The node, service and check results in operation order."""
 
 
-class _CheckOwner(NamedTuple):
-    """The owner of a check: either ``service`` and ``instance_id`` are set, or ``node`` is."""
+class _CheckTarget(NamedTuple):
+    """What a check belongs to: either ``service`` and ``instance_id`` are set, or ``node`` is."""
 
     service: ServiceName = ""
     instance_id: InstanceId = ""
@@ -87,12 +87,10 @@ _transacted_decoder = msgspec.msgpack.Decoder(Transacted)
 
 
 def decode_transacted(outcome: bytes) -> Transacted:
-    """Decode the outcome of a ``Transact`` command."""
     return _transacted_decoder.decode(outcome)
 
 
 def is_read(operation: Operation) -> bool:
-    """Return True if the operation is read-only."""
     if isinstance(operation, CatalogOperation):
         return operation.verb == "get"
     return isinstance(operation, ReadKey | CheckKey)
@@ -174,8 +172,8 @@ def _operate(
             state = _on_check(catalog, operation)
             if not isinstance(state, CheckState):
                 return state
-            owner = catalog.services.record((state.service, state.id)) if state.id else None
-            return TransactionEntry(pairs_before, record=owner, check=state)
+            record = catalog.services.record((state.service, state.id)) if state.id else None
+            return TransactionEntry(pairs_before, record=record, check=state)
 
 
 def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
@@ -249,15 +247,15 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
     if not _has_node(catalog, node, is_server=operation.is_server):
         return Miss("no-node")
 
-    owner = _CheckOwner(node=node)
+    target = _CheckTarget(node=node)
     if operation.ids:
         record = _find_instance(catalog, node, operation.ids)
         if record is None:
             return Miss("no-service")
-        owner = _CheckOwner(record.instance.service, record.instance.id)
+        target = _CheckTarget(record.instance.service, record.instance.id)
 
-    if before is not None and _CheckOwner(before.service, before.id, before.node) != owner:
-        _drop_check(catalog, before)  # The check moves to another owner.
+    if before is not None and _CheckTarget(before.service, before.id, before.node) != target:
+        _drop_check(catalog, before)  # The check moves to another target.
 
     # If the registry runs the existing check itself, keep the check's probe settings and update
     # only its name and notes.
@@ -265,7 +263,7 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
         check = msgspec.structs.replace(before.check, name=check.name, notes=check.notes)
 
     put = PutCheck(
-        owner.service, owner.instance_id, owner.node, check, operation.status, operation.output
+        target.service, target.instance_id, target.node, check, operation.status, operation.output
     )
     return _as_miss(put_check(catalog, put)) or catalog.check_on(node, check.id)
 

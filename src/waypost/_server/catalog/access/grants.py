@@ -1,4 +1,4 @@
-"""Decide what an identity's grants allow it to do with a service.
+"""Decide what grants allow with a service, and authorize the requests of the native protocol.
 
 The grants ``lookups``, ``register`` and ``operate`` are lists of service name patterns, and
 ``viewer`` is a flag. It covers the identity's namespace, or everything if the identity has none.
@@ -18,11 +18,9 @@ operate it, such as its routing      ``operate``
 An empty service name stands for all services. An admin may do everything, but the functions that
 take ``Grants`` instead of an ``Identity`` leave that test to their callers.
 
-The authorization rules for the requests of the native protocol.
-
-``may_request`` looks up a request's rule in ``REQUEST_RULES``. A rule receives the identity's
-grants, and the name of the service or the machine that the request is about. The commands inside a
-write request are authorized separately, by ``permissions``.
+``may_request`` looks up a request's rule in ``REQUEST_RULES``. A rule receives the grants, and the
+name of the service or the machine that the request is about. ``permissions`` authorizes the
+commands inside a write request.
 """
 
 from collections.abc import Callable
@@ -42,7 +40,6 @@ from waypost.model import ServiceName, namespace_of
 
 
 def may_view(grants: Grants, service: ServiceName) -> bool:
-    """Return True if the grant ``viewer`` covers a service."""
     return grants.viewer and (not grants.namespace or grants.namespace == namespace_of(service))
 
 
@@ -52,7 +49,6 @@ def viewed_namespace(grants: Grants) -> str:
 
 
 def may_see(grants: Grants, service: ServiceName) -> bool:
-    """Return True if the grants allow reading a service's instances."""
     return (
         covers_service(grants.lookups, service)
         or may_view(grants, service)
@@ -71,17 +67,14 @@ def may_see_checks(grants: Grants, service: ServiceName) -> bool:
 
 
 def may_change(grants: Grants, service: ServiceName) -> bool:
-    """Return True if the grants allow changing or removing a service's instances."""
     return may_register(grants, service) or covers_service(grants.operate, service)
 
 
 def may_inspect(identity: Identity, service: ServiceName) -> bool:
-    """Return True if the identity may see who calls a service and who has changed it."""
     return may_view(identity.grants, service) or may_operate(identity, service)
 
 
 def may_operate(identity: Identity, service: ServiceName) -> bool:
-    """Return True if the identity may operate a service, or all services if the name is empty."""
     return identity.grants.admin or covers_service(identity.grants.operate, service)
 
 
@@ -103,7 +96,6 @@ def sees_one_namespace(grants: Grants) -> bool:
 
 
 def may_request(identity: Identity, kind: int, service: ServiceName = "") -> bool:
-    """Return True if the identity may send this kind of native request for the given service."""
     if identity.grants.admin:
         return True
     rule = REQUEST_RULES.get(kind)

@@ -1,46 +1,22 @@
-"""Apply the commands that create, change and revoke identities, and that enforce grants.
+"""Apply the commands that create, change and revoke identities and their tokens.
 
-Permissions are checked by the API before a write enters the log. Each write therefore records its
-identity and that identity's generation, and is refused at apply time if the identity has changed or
-was revoked. A write that follows a revocation in the log never takes effect.
+A *rotation* replaces the *ordinary* tokens, which are those without a holder. A holder's token is
+for one machine, such as the token of "billing" that a deploy gives to "web1". There are two ways
+to obtain one, and a new token replaces only the one that its holder obtained in the same way:
 
-The modules ``tokens``, ``token_expiry`` and ``workloads`` handle rotations, expiry and logins.
-
-An identity's *generation* is the version number that writes record. Its *stamp* is a value in its
-certificates for mutual TLS, so a new stamp ends all of those certificates.
-
-Most commands have the outcome 0 on success. The docstrings name the exceptions.
+- An admin obtains it for any holder name.
+- A machine whose own identity has the grant ``deploy`` for "billing" obtains it for itself. Such a
+  token is *delegated*.
 
 Invariants:
 
 - No two identities share a credential.
 - ``by_token_hash`` contains exactly the valid credentials, and ``by_expired_hash`` the others.
 - An enforced registry without a cluster secret always has an admin with a non-expiring token.
-
-The rules for tokens that have a holder, which is a machine that runs a program.
-
-For example, a deploy gives the machine "web1" its own token of the identity "billing". "web1" is
-then that token's *holder*. There are two ways to obtain such a token:
-
-- An admin obtains it for any holder name.
-- A machine whose own identity has the grant ``deploy`` for "billing" obtains it for itself. Such a
-  token is *delegated*.
-
-A new token replaces only the one that the same holder obtained in the same way.
-
-Invariants, which also cover the expired tokens, because a clock correction can restore those:
-
 - The holder of a delegated token exists, and its grant ``deploy`` names the token's identity.
 - An admin, and an identity with the grant ``deploy``, has no token with a holder.
 
-Apply the commands that give an existing identity a new token.
-
-An identity has two kinds of tokens. A *holder's* token was obtained for one machine that runs the
-identity's program (see ``holders``). All other tokens are *ordinary*, and a *rotation* replaces
-them. Both commands have the outcome 0 on success.
-
-Every change gives the identity a new ``generation``, which is its version number. A new ``stamp``
-also invalidates its certificates for mutual TLS.
+The last two also cover the expired tokens, because a clock correction can restore those.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -87,55 +63,6 @@ TOO_MANY: Final = Refused(
     Invalid.code,
     f"The limit of {IDENTITIES_MAX} identities has been reached. Revoke unused identities.",
 )
-
-
-def may_have_holders(grants: Grants) -> bool:
-    """Return False if a token with these grants could be used to obtain further tokens."""
-    return not (grants.admin or grants.deploy)
-
-
-def without_tokens(identity: Identity, is_ended: Callable[[Credential], bool]) -> Identity:
-    """Return an identity without the selected valid and expired tokens."""
-    return replace(
-        identity,
-        credentials=tuple(token for token in identity.credentials if not is_ended(token)),
-        expired=tuple(token for token in identity.expired if not is_ended(token)),
-    )
-
-
-def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = False) -> None:
-    """End the holders' tokens that the change or removal of an identity has invalidated.
-
-    Args:
-        catalog: The catalog after the change.
-        before: The identity before the change.
-        has_leaked: Whether the change has ended all earlier tokens of the identity at once.
-    """
-    table = catalog.identities
-    after = table.by_name.get(before.name)
-
-    # If the identity is a machine, end its delegated tokens of the programs that it has lost.
-    still_granted = () if after is None or has_leaked else after.grants.deploy
-    for name in before.grants.deploy:
-        # Call ``_end`` even if no token is left, because a certificate can outlive its token.
-        if name not in still_granted and name in table.by_name:
-            _end(catalog, name, lambda token: token.is_delegated and token.holder == before.name)
-
-    # If the identity has become an admin or may now deploy, end the tokens that others hold of it.
-    if after is None or may_have_holders(after.grants):
-        return
-    if any(token.holder for token in after.credentials + after.expired):
-        _end(catalog, after.name, lambda token: bool(token.holder))
-
-
-def _end(catalog: Catalog, name: str, is_ended: Callable[[Credential], bool]) -> None:
-    """End some tokens and all certificates of an identity.
-
-    A new ``stamp`` invalidates the certificates. Clients that still have a token get new ones.
-    """
-    identity = without_tokens(catalog.identities.by_name[name], is_ended)
-    generation = catalog.next_serial()
-    catalog.identities.put(replace(identity, generation=generation, stamp=catalog.stamp()))
 
 
 def act_for(_: Catalog, command: ActFor) -> Outcome:
@@ -227,7 +154,6 @@ def _change_identity(catalog: Catalog, command: PutIdentity, before: Identity) -
 
 
 def _with_new_token(catalog: Catalog, command: PutIdentity, before: Identity) -> Identity | Refused:
-    """Return an identity whose only token is the one in the command."""
     if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=command.name):
         return refused
     token = Credential(command.sha256, end_of_lifetime(catalog, command.lifetime_ms))
@@ -295,13 +221,122 @@ def end_of_lifetime(catalog: Catalog, lifetime_ms: int) -> int:
 
 def ending_by(credential: Credential, end_ms: int) -> Credential:
     """Return a credential that expires at ``end_ms`` at the latest."""
-    # If a wrong clock has overstated a downtime of the cluster, the module ``downtime`` may later
+    # If a wrong clock has overstated a downtime of the cluster, ``token_expiry`` may later
     # extend the token up to ``latest_ms``. Limit that time too.
     downtime = credential.downtime
     if downtime is not None:
         downtime = replace(downtime, latest_ms=min(downtime.latest_ms, end_ms))
     until_ms = min(credential.until_ms, end_ms) if credential.until_ms else end_ms
     return replace(credential, until_ms=until_ms, downtime=downtime)
+
+
+def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
+    """Rotate an identity's token. Earlier ordinary tokens last ``others_live_ms`` at most."""
+    table = catalog.identities
+    before = table.by_name.get(command.name)
+    if before is None or command.name in WITHOUT_TOKEN:
+        return unknown_identity(command.name)
+
+    latest = before.credentials[-1] if before.credentials else None
+    if latest is not None and latest.sha256 == command.sha256 and not latest.holder:
+        return 0  # The token has already been added.
+    # The new token must be unknown, or be one of this identity's own expired tokens.
+    if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=command.name):
+        return refused
+
+    # Expired tokens are still recognized for a while, so the rotation applies to them too.
+    older = _after_rotation(catalog, command, before.credentials)
+    expired = _after_rotation(catalog, command, before.expired)
+
+    until_ms = end_of_lifetime(catalog, before.lifetime_ms)
+    of_holders = [token for token in older if token.holder]
+    ordinary = [token for token in older if not token.holder]
+    ordinary.append(Credential(command.sha256, until_ms))
+    credentials = (*of_holders, *ordinary[-CREDENTIALS_MAX:])
+
+    generation = catalog.next_serial()
+    # If no earlier token remains, a new stamp also ends the certificates that were issued so far.
+    stamp = before.stamp if older else catalog.stamp()
+    table.put(
+        replace(
+            before, generation=generation, credentials=credentials, expired=expired, stamp=stamp
+        )
+    )
+    # A rotation that ends the earlier tokens at once is taken as a sign that they have leaked. That
+    # also ends the tokens that this identity has obtained for other identities.
+    review_holders(catalog, before, has_leaked=not command.others_live_ms)
+    access_changed(catalog)
+    return 0
+
+
+def _after_rotation(
+    catalog: Catalog, command: AddCredential, tokens: tuple[Credential, ...]
+) -> tuple[Credential, ...]:
+    """Return the earlier tokens that remain after a rotation.
+
+    If ``others_live_ms`` is 0, none remains. Otherwise, the ordinary tokens expire after that time
+    at the latest, and the tokens of holders are unchanged.
+    """
+    if not command.others_live_ms:
+        return ()
+
+    end_ms = catalog.now_ms + command.others_live_ms
+    others = [token for token in tokens if token.sha256 != command.sha256]
+    return tuple(token if token.holder else ending_by(token, end_ms) for token in others)
+
+
+def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
+    """Add a holder's token to an identity, replacing the token that it obtained before."""
+    table = catalog.identities
+    name = command.name
+    author = catalog.services.author.name
+    writer = table.by_name.get(author)
+    is_admin = author == OPERATOR or (writer is not None and writer.grants.admin)
+    # A delegated token is one that a machine obtains for itself, with its grant ``deploy``.
+    is_delegated = not is_admin and writer is not None and may(writer, command)
+    needs_no_grant = catalog.mode == "open" and not table.has_admin
+    if not (is_admin or is_delegated or needs_no_grant):
+        return Refused(
+            Denied.code,
+            f"Obtaining a token of {name!r} needs a grant. Ask an admin for '--deploy {name}'.",
+        )
+
+    before = table.by_name.get(name)
+    if before is None or name in WITHOUT_TOKEN or rule_name_of(name):
+        return unknown_identity(name)
+    if not may_have_holders(before.grants):
+        return Refused(
+            Rejected.code,
+            f"The identity {name!r} is an admin or has the grant 'deploy', so no machine may "
+            "obtain its tokens. Give the program its own identity.",
+        )
+
+    def is_replaced(token: Credential) -> bool:
+        return (token.holder, token.is_delegated) == (command.holder, is_delegated)
+
+    replaced_hashes = [stored.sha256 for stored in before.credentials if is_replaced(stored)]
+    if command.sha256 in replaced_hashes:
+        return 0  # The token has already been added.
+    if refused := refusal_of_duplicate(catalog, command.sha256):
+        return refused
+
+    others = without_tokens(before, is_replaced)
+    of_holders = [stored for stored in others.credentials if stored.holder]
+    if len(of_holders) >= HOLDERS_MAX:
+        return Refused(
+            Rejected.code,
+            f"{HOLDERS_MAX} machines already hold a token of {name!r}. Revoke unused machines, or "
+            f"end all tokens with 'waypost rotate {name} --old 0s' and deploy again.",
+        )
+
+    until_ms = end_of_lifetime(catalog, before.lifetime_ms)
+    token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
+    # The new token goes first, because ``credentials[-1]`` must remain the latest ordinary token.
+    # The stamp stays, because a holder must not be able to end the certificates of the others.
+    credentials = (token, *others.credentials)
+    table.put(replace(others, generation=catalog.next_serial(), credentials=credentials))
+    access_changed(catalog)
+    return 0
 
 
 def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
@@ -461,110 +496,47 @@ def unknown_identity(name: str) -> Refused:
     )
 
 
-def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
-    """Rotate an identity's token. Earlier ordinary tokens last ``others_live_ms`` at most."""
-    table = catalog.identities
-    before = table.by_name.get(command.name)
-    if before is None or command.name in WITHOUT_TOKEN:
-        return unknown_identity(command.name)
+def may_have_holders(grants: Grants) -> bool:
+    """Return False if a token with these grants could be used to obtain further tokens."""
+    return not (grants.admin or grants.deploy)
 
-    latest = before.credentials[-1] if before.credentials else None
-    if latest is not None and latest.sha256 == command.sha256 and not latest.holder:
-        return 0  # The token has already been added.
-    # The new token must be unknown, or be one of this identity's own expired tokens.
-    if refused := refusal_of_duplicate(catalog, command.sha256, expired_of=command.name):
-        return refused
 
-    # Expired tokens are still recognized for a while, so the rotation applies to them too.
-    older = _after_rotation(catalog, command, before.credentials)
-    expired = _after_rotation(catalog, command, before.expired)
-
-    until_ms = end_of_lifetime(catalog, before.lifetime_ms)
-    of_holders = [token for token in older if token.holder]
-    ordinary = [token for token in older if not token.holder]
-    ordinary.append(Credential(command.sha256, until_ms))
-    credentials = (*of_holders, *ordinary[-CREDENTIALS_MAX:])
-
-    generation = catalog.next_serial()
-    # If no earlier token remains, a new stamp also ends the certificates that were issued so far.
-    stamp = before.stamp if older else catalog.stamp()
-    table.put(
-        replace(
-            before, generation=generation, credentials=credentials, expired=expired, stamp=stamp
-        )
+def without_tokens(identity: Identity, is_ended: Callable[[Credential], bool]) -> Identity:
+    """Return an identity without the selected valid and expired tokens."""
+    return replace(
+        identity,
+        credentials=tuple(token for token in identity.credentials if not is_ended(token)),
+        expired=tuple(token for token in identity.expired if not is_ended(token)),
     )
-    # A rotation that ends the earlier tokens at once is taken as a sign that they have leaked. That
-    # also ends the tokens that this identity has obtained for other identities.
-    review_holders(catalog, before, has_leaked=not command.others_live_ms)
-    access_changed(catalog)
-    return 0
 
 
-def _after_rotation(
-    catalog: Catalog, command: AddCredential, tokens: tuple[Credential, ...]
-) -> tuple[Credential, ...]:
-    """Return the earlier tokens that remain after a rotation.
+def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = False) -> None:
+    """End the holders' tokens that the change or removal of an identity has invalidated.
 
-    If ``others_live_ms`` is 0, none remains. Otherwise, the ordinary tokens expire after that time
-    at the latest, and the tokens of holders are unchanged.
+    Args:
+        catalog: The catalog after the change.
+        before: The identity before the change.
+        has_leaked: Whether the change has ended all earlier tokens of the identity at once.
     """
-    if not command.others_live_ms:
-        return ()
-
-    end_ms = catalog.now_ms + command.others_live_ms
-    others = [token for token in tokens if token.sha256 != command.sha256]
-    return tuple(token if token.holder else ending_by(token, end_ms) for token in others)
-
-
-def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
-    """Add a holder's token to an identity, replacing the token that it obtained before."""
     table = catalog.identities
-    name = command.name
-    author = catalog.services.author.name
-    writer = table.by_name.get(author)
-    is_admin = author == OPERATOR or (writer is not None and writer.grants.admin)
-    # A delegated token is one that a machine obtains for itself, with its grant ``deploy``.
-    is_delegated = not is_admin and writer is not None and may(writer, command)
-    needs_no_grant = catalog.mode == "open" and not table.has_admin
-    if not (is_admin or is_delegated or needs_no_grant):
-        return Refused(
-            Denied.code,
-            f"Obtaining a token of {name!r} needs a grant. Ask an admin for '--deploy {name}'.",
-        )
+    after = table.by_name.get(before.name)
 
-    before = table.by_name.get(name)
-    if before is None or name in WITHOUT_TOKEN or rule_name_of(name):
-        return unknown_identity(name)
-    if not may_have_holders(before.grants):
-        return Refused(
-            Rejected.code,
-            f"The identity {name!r} is an admin or has the grant 'deploy', so no machine may "
-            "obtain its tokens. Give the program its own identity.",
-        )
+    # If the identity is a machine, end its delegated tokens of the programs that it has lost.
+    still_granted = () if after is None or has_leaked else after.grants.deploy
+    for name in before.grants.deploy:
+        # Call ``_end`` even if no token is left, because a certificate can outlive its token.
+        if name not in still_granted and name in table.by_name:
+            _end(catalog, name, lambda token: token.is_delegated and token.holder == before.name)
 
-    def is_replaced(token: Credential) -> bool:
-        return (token.holder, token.is_delegated) == (command.holder, is_delegated)
+    # If the identity has become an admin or may now deploy, end the tokens that others hold of it.
+    if after is None or may_have_holders(after.grants):
+        return
+    if any(token.holder for token in after.credentials + after.expired):
+        _end(catalog, after.name, lambda token: bool(token.holder))
 
-    replaced_hashes = [stored.sha256 for stored in before.credentials if is_replaced(stored)]
-    if command.sha256 in replaced_hashes:
-        return 0  # The token has already been added.
-    if refused := refusal_of_duplicate(catalog, command.sha256):
-        return refused
 
-    others = without_tokens(before, is_replaced)
-    of_holders = [stored for stored in others.credentials if stored.holder]
-    if len(of_holders) >= HOLDERS_MAX:
-        return Refused(
-            Rejected.code,
-            f"{HOLDERS_MAX} machines already hold a token of {name!r}. Revoke unused machines, or "
-            f"end all tokens with 'waypost rotate {name} --old 0s' and deploy again.",
-        )
-
-    until_ms = end_of_lifetime(catalog, before.lifetime_ms)
-    token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
-    # The new token goes first, because ``credentials[-1]`` must remain the latest ordinary token.
-    # The stamp stays, because a holder must not be able to end the certificates of the others.
-    credentials = (token, *others.credentials)
-    table.put(replace(others, generation=catalog.next_serial(), credentials=credentials))
-    access_changed(catalog)
-    return 0
+def _end(catalog: Catalog, name: str, is_ended: Callable[[Credential], bool]) -> None:
+    """End some tokens and all certificates of an identity. Clients with a token get new ones."""
+    identity = without_tokens(catalog.identities.by_name[name], is_ended)
+    generation = catalog.next_serial()
+    catalog.identities.put(replace(identity, generation=generation, stamp=catalog.stamp()))

@@ -1,27 +1,12 @@
-"""The authorization rules for commands, which are the writes to the catalog.
+"""Authorize commands, and build the errors that say what was denied and how an admin can grant it.
 
-``may`` looks up a command's rule in ``COMMAND_RULES`` at the end of this module. A command without
-a rule requires an admin. A rule depends only on the identity and the command, so it gives the same
-result on every node.
+``may`` looks up a command's rule in ``COMMAND_RULES``. A command without a rule requires an admin.
+A rule depends only on the identity and the command, so it gives the same result on every node.
 
-Most *grants* of an identity are lists of name patterns, such as ``pay*``:
-
-    register     the services whose instances it may register and change
-    operate      the services that it may drain, route and configure
-    lookups      the services that it may look up
-    keys         the keys that it may read, write and lock
-    keys_read    the keys that it may read
-    agent        the machines whose agent it may run
-    deploy       the identities whose tokens it may obtain
-
-The ``covers`` functions test whether such a list matches a name. If a command does not name the
-services that it affects, the list must contain ``EVERYTHING``.
+The ``covers`` functions test whether the patterns of a grant match a name. If a command does not
+name the services that it affects, the grant must contain ``EVERYTHING``.
 
 An alias check *mirrors* the health of another instance, so it needs the right to see that service.
-
-Build the errors for operations that an identity is not allowed to perform.
-
-An error says what was denied, and how an admin can grant it.
 """
 
 import re
@@ -122,7 +107,6 @@ _SHOWN_NAME_MAX: Final = 200
 
 
 def may(identity: Identity, command: Command | Operation) -> bool:
-    """Return True if the identity is allowed to run the command."""
     if identity.grants.admin:
         return True
     rule = COMMAND_RULES.get(type(command))
@@ -266,10 +250,10 @@ def _may_end_session(identity: Identity, command: Detach) -> bool:
 
 def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportCheck) -> bool:
     if command.service:
-        may_change_owner = may_change(identity.grants, command.service)
+        may_change_target = may_change(identity.grants, command.service)
     else:
-        may_change_owner = _may_change_node(identity.grants, command.node)
-    return may_change_owner and _may_see_mirrored(identity, command)
+        may_change_target = _may_change_node(identity.grants, command.node)
+    return may_change_target and _may_see_mirrored(identity, command)
 
 
 def _may_change_node(grants: Grants, node: NodeName) -> bool:
@@ -279,7 +263,6 @@ def _may_change_node(grants: Grants, node: NodeName) -> bool:
 
 
 def _may_see_mirrored(identity: Identity, command: Command) -> bool:
-    """Return True if the identity may see every service whose health its alias checks reveal."""
     return all(may_see(identity.grants, service) for service in mirrored_services(command))
 
 
@@ -392,7 +375,6 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
     OnService: Rule(_TRANSACT, _may_do_on_node),
     OnCheck: Rule(_TRANSACT, _may_do_on_node),
 }
-"""The rule for each command that a grant allows. All other commands require an admin."""
 
 
 # Writes without an identity
@@ -459,7 +441,6 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
 
 
 def denied_command(identity: Identity, command: Command) -> OperationDenied:
-    """Build the error for a forbidden command."""
     what = what_it_does(command)
     grants = identity.grants
     # The pattern "*" covers one namespace. Say so if a grant for all of them would be enough.

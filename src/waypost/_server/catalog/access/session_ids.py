@@ -3,8 +3,8 @@
 There are three kinds of session id:
 
 - ``by:IDENTITY:ID`` is a client's session.
-- ``lease:SERVICE/ID`` is a *lease*, which keeps one instance alive.
-- ``holder:ID`` belongs to a *lock session*, which holds locks on keys.
+- ``lease:SERVICE/ID`` keeps one instance alive.
+- ``holder:ID`` belongs to a lock session.
 
 The id of the lock session itself is a UUID that contains a hash of its owner's name.
 """

@@ -1,24 +1,17 @@
-"""Expire the tokens whose time is up.
+"""Expire tokens, and give them their time back if a wrong wall clock has overstated a downtime.
 
-An expired token moves from its identity's ``credentials`` to ``expired``. It no longer
-authenticates, but is retained for a while, so that nodes can tell a client that its token has
-expired instead of that it was revoked.
+An expired token moves from its identity's ``credentials`` to ``expired``. It authenticates nobody,
+but is retained for a while, so that nodes can tell a client that its token has expired instead of
+that it was revoked.
 
-A *workload* is an identity that a login under a trust rule has created (see ``workloads``).
-
-Give tokens their time back if a wrong wall clock has overstated the downtime of the cluster.
-
-Tokens expire in *cluster time*, which never decreases. After all nodes were down, only a wall clock
+Tokens expire in cluster time, which never decreases. After all nodes were down, only a wall clock
 can tell how much time has passed, so a wall clock that is far ahead expires every token.
 
 For example, a token has 10 days left when the cluster stops. The cluster restarts a minute later
 with a clock that is a year ahead, and the token expires. The token is retained, and records its
 original deadline in a ``Downtime``. When a later log entry shows that the wall clock was set back,
-the token becomes valid again for the rest of its 10 days.
-
-In this module, a name with ``wall`` is a reading of the wall clock. Any other time is cluster time.
-
-Setting the clock back could also undo a real downtime, so this works only for a few days.
+``follow_clock`` makes the token valid again for the rest of its 10 days. Setting the clock back
+could also undo a real downtime, so this works only for a few days.
 
 Invariant: a correction returns only downtime. It never extends the time for which a token is valid
 on a running cluster, and it never undoes a revocation, a logout or the end of a rotation's overlap.
@@ -70,6 +63,65 @@ EXPIRED_MAX: Final = 8
 
 With the default lifetime, they cover the last 40 minutes.
 """
+
+
+def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
+    """Expire the overdue tokens. The outcome is their number."""
+    table = catalog.identities
+    count = 0
+    budget = EXPIRY_TOKENS_MAX
+    due = table.due(catalog.now_ms)
+    for name in due:
+        before = table.by_name[name]
+        is_workload = bool(rule_name_of(name))
+        if is_workload:
+            if budget <= 0:  # A later expiry handles this workload.
+                continue
+            budget -= _IDENTITY_TOKENS + len(before.credentials) + len(before.expired)
+        after = with_expiry(catalog, before)
+        table.put(after)
+        count += len(before.credentials) - len(after.credentials)
+
+    has_dropped_workloads = workloads.drop_idle(catalog)
+    if has_dropped_workloads or due:
+        access_changed(catalog)
+    return count
+
+
+def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
+    """Return an identity whose overdue tokens have expired, and whose old ones are forgotten."""
+    now_ms = catalog.now_ms
+    has_room = workloads.has_room_for_expired(catalog.identities, rule_name_of(identity.name))
+
+    # A token whose ``until_ms`` is 0 never expires.
+    valid = tuple(token for token in identity.credentials if not 0 < token.until_ms <= now_ms)
+    due = [token for token in identity.credentials if 0 < token.until_ms <= now_ms]
+
+    # Decide how many expired tokens to retain. Keep only one if the rule has used up its share.
+    if not has_room:
+        limit = 1
+    elif valid:
+        limit = EXPIRED_MAX
+    else:  # No client has a newer token, so each of the expired ones may still be presented.
+        limit = workloads.WORKLOAD_TOKENS_MAX
+    expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
+
+    generation = catalog.next_serial() if due else identity.generation
+    return replace(identity, generation=generation, credentials=valid, expired=expired)
+
+
+def _retained(
+    name: str, expired: list[Credential], limit: int, now_ms: int
+) -> tuple[Credential, ...]:
+    """Return the expired tokens to retain, which are the ``limit`` latest of the recent ones.
+
+    A token expires at ``until_ms``, but a correction of the wall clock can move that time up to
+    ``latest_ms``. An older token is therefore also retained if it could become valid again.
+    """
+    since_ms = now_ms - retained_ms(name)
+    recent = [token for token in expired if not token.is_logged_out and since_ms < token.latest_ms]
+    restorable = [token for token in recent[:-limit] if token.latest_ms > now_ms]
+    return (*restorable, *recent[-limit:])
 
 
 class _ClockStep(NamedTuple):
@@ -133,8 +185,8 @@ def _updated(token: Credential, step: _ClockStep) -> Credential:
 def _with_downtime(token: Credential, step: _ClockStep) -> Credential:
     """Return a token that records the downtime which has just ended.
 
-    The token's own deadline, ``until_ms``, does not change. The record holds what is needed to move
-    that deadline later, in case the downtime turns out to have been shorter.
+    The token's own deadline, ``until_ms``, does not change. The ``Downtime`` holds what is needed
+    to move that deadline later, in case the downtime turns out to have been shorter.
     """
     downtime_ms = step.now_ms - step.before_ms  # In the module's example, a year and a minute.
     left_ms = token.until_ms - step.before_ms  # In the example, 10 days.
@@ -172,62 +224,3 @@ def _with_time_returned(token: Credential, step: _ClockStep) -> Credential:
     corrected_ms = min(step.now_ms + left_ms, token.latest_ms)
     # A correction never shortens a token.
     return replace(token, until_ms=max(token.until_ms, corrected_ms))
-
-
-def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
-    """Expire the overdue tokens. The outcome is their number."""
-    table = catalog.identities
-    count = 0
-    budget = EXPIRY_TOKENS_MAX
-    due = table.due(catalog.now_ms)
-    for name in due:
-        before = table.by_name[name]
-        is_workload = bool(rule_name_of(name))
-        if is_workload:
-            if budget <= 0:  # A later expiry handles this workload.
-                continue
-            budget -= _IDENTITY_TOKENS + len(before.credentials) + len(before.expired)
-        after = with_expiry(catalog, before)
-        table.put(after)
-        count += len(before.credentials) - len(after.credentials)
-
-    has_dropped_workloads = workloads.drop_idle(catalog)
-    if has_dropped_workloads or due:
-        access_changed(catalog)
-    return count
-
-
-def with_expiry(catalog: Catalog, identity: Identity) -> Identity:
-    """Return an identity whose overdue tokens have expired, and whose old ones are forgotten."""
-    now_ms = catalog.now_ms
-    has_room = workloads.has_room_for_expired(catalog.identities, rule_name_of(identity.name))
-
-    # A token whose ``until_ms`` is 0 never expires.
-    valid = tuple(token for token in identity.credentials if not 0 < token.until_ms <= now_ms)
-    due = [token for token in identity.credentials if 0 < token.until_ms <= now_ms]
-
-    # Decide how many expired tokens to retain. Keep only one if the rule has used up its share.
-    if not has_room:
-        limit = 1
-    elif valid:
-        limit = EXPIRED_MAX
-    else:  # No client has a newer token, so each of the expired ones may still be presented.
-        limit = workloads.WORKLOAD_TOKENS_MAX
-    expired = _retained(identity.name, [*identity.expired, *due], limit, now_ms)
-
-    generation = catalog.next_serial() if due else identity.generation
-    return replace(identity, generation=generation, credentials=valid, expired=expired)
-
-
-def _retained(
-    name: str, expired: list[Credential], limit: int, now_ms: int
-) -> tuple[Credential, ...]:
-    """Return the expired tokens to retain, which are the ``limit`` latest of the recent ones.
-
-    A token expires at ``until_ms``, but a correction of the wall clock can move that time up to
-    ``latest_ms``. An older token is therefore also retained if it could become valid again.
-    """
-    since_ms = now_ms - retained_ms(name)
-    recent = [token for token in expired if not token.is_logged_out and since_ms < token.latest_ms]
-    restorable = [token for token in recent[:-limit] if token.latest_ms > now_ms]
-    return (*restorable, *recent[-limit:])

@@ -1,12 +1,5 @@
 """Apply the commands that add, change and remove trust rules.
 
-A trust rule lets a program log in with a JWT whose claims match the rule. Each such program gets an
-identity named ``SUBJECT@RULE``, where the *subject* is a name that the rule takes from the claims.
-
-An identity has two version markers. A new *generation* makes its writes in progress fail, because
-they were authorized with the old grants. Its *stamp* is copied into its certificates for mutual
-TLS, so a new stamp invalidates all of them.
-
 A rule can have thousands of identities, which own too much to remove in one log entry. A command
 therefore ends all of their tokens at once, marks them as revoked, and leaves most of their
 resources to ``PurgeRevoked``.

@@ -1,14 +1,11 @@
 """Apply the logins of workloads, and limit their identities and tokens.
 
-A *trust rule* lets programs log in with a JWT from an issuer such as Kubernetes. A *workload* is an
-identity that such a login has created. It is named ``NAME@RULE``. A *shared* token may have been
-given to several logins of one workload, and an *unshared* token belongs to a single login.
+A *shared* token may have been given to several logins of one workload, and an *unshared* token
+belongs to a single login.
 
-All rules together have a limited number of identities and tokens. A rule has used up its *share*
-once it holds as many as are still free, which ``fair_room`` computes. For example, one rule can
-take 500 of 1,000 identities, and a second rule can then take 250.
-
-The commands have the outcome 0 on success.
+All rules together have a limited number of identities and tokens. A rule has used up its share once
+it holds as many as are still free, which ``fair_room`` computes. For example, one rule can take 500
+of 1,000 identities, and a second rule can then take 250.
 """
 
 from typing import Final
@@ -99,7 +96,6 @@ def _new_workload(catalog: Catalog, command: LogIn, token: Credential) -> Identi
 
 
 def _renewed_workload(catalog: Catalog, command: LogIn, token: Credential) -> Identity:
-    """Return the command's existing workload with one more token."""
     before = catalog.identities.by_name[command.name]
     # A new generation makes the identity's writes in progress fail. Avoid that while other tokens
     # are valid.

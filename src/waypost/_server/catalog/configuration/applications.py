@@ -1,10 +1,7 @@
 """Store the records of the deployed applications, and find the replicas that they describe.
 
-An *application* is a set of programs that ``waypost deploy`` runs on machines, and is named by its
-``source``. A deploy writes the application's record several times. ``record.deploy`` identifies the
-deploy, and ``record.serial`` orders its writes.
-
-Tells from an application's record whether a deploy is in progress.
+A deploy writes the application's record several times. ``record.deploy`` identifies the deploy, and
+``record.serial`` orders its writes.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -51,7 +48,7 @@ def is_deploying(stored: StoredApplication, now_ms: int) -> bool:
 
 
 class _Holder(NamedTuple):
-    """A machine that has its own token of a program's identity. See ``holders``."""
+    """A machine that has its own token of a program's identity."""
 
     name: str
     is_delegated: bool

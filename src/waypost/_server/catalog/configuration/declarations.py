@@ -1,10 +1,7 @@
-"""Plan the changes that a configuration makes, without modifying the catalog.
+"""Apply a configuration, which changes all of its entries or none.
 
-``configure.apply`` carries a plan out, and ``waypost diff`` shows it.
-
-A configuration consists of *entries*: services, workers and jobs (together the ``NAMED_KINDS``),
-identities and trust rules. It is applied under a name, its *source*. To *prune* is to remove the
-entries that a source no longer contains.
+``plan`` decides on the changes or refuses them, without modifying the catalog. ``apply`` carries a
+plan out, and ``waypost diff`` shows it.
 
 The *applicant* is the client that applies a configuration. An entry belongs to the source that has
 created it and to that source's applicant, which an ``EntrySource`` records with the namespace.
@@ -17,12 +14,6 @@ A plan gives each entry one action:
 - "keep" leaves an entry that already has the wanted value.
 - "take" changes only the source of such an entry.
 - "stale" leaves an entry that is no longer in its source, but is not pruned.
-
-Apply a configuration, which changes all of its entries or none.
-
-An *entry* is a declared service, worker or job, an identity's grants, or a trust rule. Its *source*
-is the name of the configuration that it belongs to. ``declarations.plan`` decides on the changes or
-refuses them, and this module carries them out. The action "take" changes only an entry's source.
 """
 
 from collections.abc import Container, Iterator
@@ -69,8 +60,6 @@ _GROWTH: Final = {"add": 1, "change": 0, "remove": -1}
 
 
 class Applicant(NamedTuple):
-    """The client that compares, applies or exports a configuration."""
-
     identity: str
     """The name under which the client is authenticated, or "" if it is anonymous."""
     grants: Grants
@@ -99,6 +88,103 @@ class Applicant(NamedTuple):
         """
         is_offered = source.name == f"for {self.identity}"
         return self.grants.admin or source.identity == self.identity or is_offered
+
+
+def apply(catalog: Catalog, command: Apply) -> Outcome:
+    """Apply a configuration. The outcome is the number of entries that were written."""
+    author = catalog.services.author
+    sources = catalog.declarations.sources
+    applicant = applicant_of(catalog, author.name)
+    planned = plan(catalog, command, applicant)
+    if isinstance(planned, Refused):
+        return planned
+
+    changes = [change for change in planned if change.is_write]
+    wanted = command.entries()
+    for change in changes:
+        key = change.key
+        entry = wanted.get(change.key)
+        if entry is None:  # The entry is pruned.
+            del sources[key]
+            catalog.owners.release(resource_of(key))
+            _remove(catalog, key)
+        else:
+            source = sources.get(key)
+            if source is None or command.takes_over:
+                source = applicant.source_of(command)
+                sources[key] = source
+            _store(catalog, change, entry, source)
+        catalog.applied.configured.append((author, command.source, change, entry))
+        if change.kind in ("workers", "jobs"):
+            # If a service of this name has crashed earlier, stop reporting that service as down.
+            catalog.crashes.pop(change.name, None)
+            catalog.applied.ran.append(change.name)  # Report the worker or job as changed.
+
+    kinds = {change.kind for change in changes if change.action != "take"}
+    if "trust" in kinds:
+        trust_rules.purge_revoked(catalog, PurgeRevoked())
+    if kinds & {"identities", "trust"}:
+        identities.access_changed(catalog)
+
+    services = [change.name for change in changes if change.kind == "services"]
+    for service in services:
+        note_declared(catalog, service)
+    for service in sorted(services):
+        announce(catalog, service)
+    return len(changes)
+
+
+def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySource) -> None:
+    name = change.name
+    table = catalog.declarations
+    match entry:
+        case DeclaredService():
+            # The setting ``mtls`` is not stored with the declaration, but by ``set_mutual_tls``.
+            with recording_call_settings(catalog, name):
+                table.services[name] = replace(entry, source=source.name, mtls=None)
+            if entry.mtls is not None:
+                rules.set_mutual_tls(catalog, SetMutualTls(name, entry.mtls == "enforced"))
+        case DeclaredWorker():
+            table.workers[name] = entry
+        case DeclaredJob():
+            table.jobs[name] = entry
+        case Grants() if change.action != "take":
+            _set_grants(catalog, name, entry)
+        case TrustRule() if change.action != "take":
+            trust_rules.store_rule(catalog, entry)
+        case _:
+            pass
+
+
+def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
+    """Create an identity without a token, or change its grants and keep its tokens."""
+    generation = catalog.next_serial()
+    before = catalog.identities.by_name.get(name)
+    if before is None:
+        before = Identity(name, grants, generation=0, stamp=catalog.stamp())
+    catalog.identities.put(replace(before, grants=grants, generation=generation))
+    review_holders(catalog, before)
+
+
+def _remove(catalog: Catalog, key: EntryKey) -> None:
+    kind, name = key
+    match kind:
+        case "services":
+            with recording_call_settings(catalog, name):
+                del catalog.declarations.services[name]
+        case "workers":
+            del catalog.declarations.workers[name]
+            catalog.declarations.runs.pop(name, None)
+        case "jobs":
+            del catalog.declarations.jobs[name]
+            catalog.declarations.runs.pop(name, None)
+        case "identities" if name in IMPLIED:
+            # Deleting a built-in identity would restore its default grants, so clear them instead.
+            _set_grants(catalog, name, Grants())
+        case "identities":
+            identities.remove_identity(catalog, name)
+        case "trust":
+            trust_rules.remove_rule(catalog, name)
 
 
 def applicant_of(catalog: Catalog, name: str) -> Applicant:
@@ -178,7 +264,6 @@ def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryCh
 def _plan_entry(
     catalog: Catalog, command: Apply, applicant: Applicant, key: EntryKey, entry: Entry
 ) -> EntryChange | Refused:
-    """Return the effect of a command on one of its entries, or a refusal."""
     if not may_declare(applicant.grants, key):
         return _refused(key, Refused(Denied.code, _needed_grant(key)))
 
@@ -389,100 +474,3 @@ class _Tally:
 def resource_of(key: EntryKey) -> Resource:
     """Return the name under which an entry counts toward a quota."""
     return DECLARATION, ".".join(key)
-
-
-def apply(catalog: Catalog, command: Apply) -> Outcome:
-    """Apply a configuration. The outcome is the number of entries that were written."""
-    author = catalog.services.author
-    sources = catalog.declarations.sources
-    applicant = applicant_of(catalog, author.name)
-    planned = plan(catalog, command, applicant)
-    if isinstance(planned, Refused):
-        return planned
-
-    changes = [change for change in planned if change.is_write]
-    wanted = command.entries()
-    for change in changes:
-        key = change.key
-        entry = wanted.get(change.key)
-        if entry is None:  # The entry is pruned.
-            del sources[key]
-            catalog.owners.release(resource_of(key))
-            _remove(catalog, key)
-        else:
-            source = sources.get(key)
-            if source is None or command.takes_over:
-                source = applicant.source_of(command)
-                sources[key] = source
-            _store(catalog, change, entry, source)
-        catalog.applied.configured.append((author, command.source, change, entry))
-        if change.kind in ("workers", "jobs"):
-            # If a service of this name has crashed earlier, stop reporting that service as down.
-            catalog.crashes.pop(change.name, None)
-            catalog.applied.ran.append(change.name)  # Report the worker or job as changed.
-
-    kinds = {change.kind for change in changes if change.action != "take"}
-    if "trust" in kinds:
-        trust_rules.purge_revoked(catalog, PurgeRevoked())
-    if kinds & {"identities", "trust"}:
-        identities.access_changed(catalog)
-
-    services = [change.name for change in changes if change.kind == "services"]
-    for service in services:
-        note_declared(catalog, service)
-    for service in sorted(services):
-        announce(catalog, service)
-    return len(changes)
-
-
-def _store(catalog: Catalog, change: EntryChange, entry: Entry, source: EntrySource) -> None:
-    name = change.name
-    table = catalog.declarations
-    match entry:
-        case DeclaredService():
-            # The setting ``mtls`` is not stored with the declaration, but by ``enforcement``.
-            with recording_call_settings(catalog, name):
-                table.services[name] = replace(entry, source=source.name, mtls=None)
-            if entry.mtls is not None:
-                rules.set_mutual_tls(catalog, SetMutualTls(name, entry.mtls == "enforced"))
-        case DeclaredWorker():
-            table.workers[name] = entry
-        case DeclaredJob():
-            table.jobs[name] = entry
-        case Grants() if change.action != "take":
-            _set_grants(catalog, name, entry)
-        case TrustRule() if change.action != "take":
-            trust_rules.store_rule(catalog, entry)
-        case _:
-            pass
-
-
-def _set_grants(catalog: Catalog, name: str, grants: Grants) -> None:
-    """Create an identity without a token, or change its grants and keep its tokens."""
-    generation = catalog.next_serial()
-    before = catalog.identities.by_name.get(name)
-    if before is None:
-        before = Identity(name, grants, generation=0, stamp=catalog.stamp())
-    catalog.identities.put(replace(before, grants=grants, generation=generation))
-    review_holders(catalog, before)
-
-
-def _remove(catalog: Catalog, key: EntryKey) -> None:
-    kind, name = key
-    match kind:
-        case "services":
-            with recording_call_settings(catalog, name):
-                del catalog.declarations.services[name]
-        case "workers":
-            del catalog.declarations.workers[name]
-            catalog.declarations.runs.pop(name, None)
-        case "jobs":
-            del catalog.declarations.jobs[name]
-            catalog.declarations.runs.pop(name, None)
-        case "identities" if name in IMPLIED:
-            # Deleting a built-in identity would restore its default grants, so clear them instead.
-            _set_grants(catalog, name, Grants())
-        case "identities":
-            identities.remove_identity(catalog, name)
-        case "trust":
-            trust_rules.remove_rule(catalog, name)

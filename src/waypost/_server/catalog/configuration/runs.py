@@ -1,7 +1,6 @@
-"""Record the runs of the declared workers and jobs, which are together called *programs*.
+"""Record the runs of the declared workers and jobs.
 
-A *run* is one process of a program. It is not an instance, so no API can resolve it. A run is in
-one of three states:
+A run is not an instance, so no API can resolve it. It is in one of three states:
 
 - *Running*: it names the session of its ``waypost run`` command, and that session exists.
 - *Lost*: it names a session that does not exist. The state is derived when the run is read, so the
@@ -33,7 +32,7 @@ Kubernetes resets its restart backoff after the same time.
 
 
 def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
-    """Store the start or the end of a run, replacing any earlier record with the same id."""
+    """Store the start or the end of a run, in place of a stored run with the same id."""
     name = command.service
     table = catalog.declarations
     if not table.program_kind(name):
@@ -45,7 +44,7 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     if any((other.id, other.session) == (command.id, command.session) for other in running):
         return 0  # This start has already been recorded.
 
-    # Drop the earlier record of this run. Clearing the sessions turns lost runs into ended ones.
+    # Drop the earlier state of this run. Clearing the sessions turns lost runs into ended ones.
     ended = [replace(other, session="") for other in ended if other.id != command.id]
     running = [other for other in running if other.id != command.id]
     if is_start and len(running) >= REPLICAS_MAX:
@@ -75,19 +74,19 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     return 0
 
 
-def _with_crashes(run: Run, records: Sequence[Run]) -> Run:
-    """Return a worker's run with its count of consecutive crashes, given the stored ``records``.
+def _with_crashes(run: Run, stored: Sequence[Run]) -> Run:
+    """Return a worker's run with its count of consecutive crashes, given the stored runs.
 
-    For example, two replicas start after a crash with the count 1, and both start records get that
-    count. If both crash soon, each end record gets the count 2.
+    For example, two replicas start after a crash with the count 1, and both starts get that count.
+    If both crash soon, each end gets the count 2.
     """
-    same_run = next((record for record in records if record.id == run.id), None)
+    same_run = next((other for other in stored if other.id == run.id), None)
     if same_run is not None and same_run.failure:  # The write was repeated.
         return replace(run, crashes=same_run.crashes, first_crash_ms=same_run.first_crash_ms)
 
     # A starting run inherits the count from the latest crash. An ending run continues from its own
-    # start record instead, so that replicas that crash together count as one crash.
-    previous = same_run or _latest_crash(run, records)
+    # start instead, so that replicas that crash together count as one crash.
+    previous = same_run or _latest_crash(run, stored)
     if previous is not None and run.since_ms - previous.since_ms < CRASH_GAP_MS:
         run = replace(run, crashes=previous.crashes, first_crash_ms=previous.first_crash_ms)
 
@@ -97,11 +96,11 @@ def _with_crashes(run: Run, records: Sequence[Run]) -> Run:
     return replace(run, crashes=run.crashes + 1, first_crash_ms=first_crash_ms)
 
 
-def _latest_crash(run: Run, records: Sequence[Run]) -> Run | None:
+def _latest_crash(run: Run, stored: Sequence[Run]) -> Run | None:
     """Return the latest crash of a run's version on its host."""
-    for record in reversed(records):
-        if record.failure and (record.host, record.version) == (run.host, run.version):
-            return record
+    for other in reversed(stored):
+        if other.failure and (other.host, other.version) == (run.host, run.version):
+            return other
     return None
 
 

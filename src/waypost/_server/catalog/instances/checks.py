@@ -1,57 +1,19 @@
-"""Apply the commands that add, remove and report on health checks.
+"""Apply the commands about health checks, and keep the records consistent with their checks.
 
-A check belongs either to an instance or to a *node*, which is a machine that instances run on. In
-the private functions, ``record`` is the record of the owning instance, or None for a node's check.
-
-Each handler finds the owner's checks, gets the new state from ``check_states``, and stores it
-through ``check_effects``, which updates the health of the affected instances.
-
-A machine may run an *agent*, a program that registers the machine's instances. The *agent's
-session* is a TTL check of the node, which the agent renews for as long as it runs.
-
-Compute the state of a health check after a command, without storing it.
+A check belongs to an instance or to a node. In the private functions, ``record`` is that
+instance's record, or None for a node's check. Each handler finds the checks, computes the new state
+with an ``after_`` function, and stores it with ``set_checked`` or ``set_node_checks``. These
+rewrite a record, and notify its watchers, only if one of its fields changes. Any other change only
+marks the service as *rechecked*. They also close the lock sessions whose check is critical or gone.
 
 A new check is critical until it has a result. Three flags say why a check is critical:
 
 - ``has_failed``: The target has answered with a failure since the check turned critical.
 - ``is_silent``: Nothing has arrived, as when a TTL check is not renewed. The instance may still be
-  running, so at first it is only suspect, and not critical.
-- ``has_timed_out``: A probe of an instance has timed out, perhaps only because all workers of the
-  instance are busy. ``timeouts.review_timeouts`` later decides whether such a check stays silent.
+  running, so it is only suspect, with a ``Silence`` as the reason, until ``eviction`` gives up.
+- ``has_timed_out``: A probe of an instance has timed out (see ``review_timeouts``).
 
-Keep the records of instances consistent with their health checks.
-
-The *declared* health of an instance is the status set by its provider or by an operator. The health
-in its record is the worst of the declared health, its own checks, and the checks of its *node* (the
-machine that it runs on). The check table therefore stores the declared health separately, but only
-for instances to which a check applies.
-
-A check is *silent* if it is critical only because nothing has arrived, such as a TTL check that was
-not renewed. At first, such a check only makes the instance *suspect*. A suspect record has a
-``Silence``, which names the reason.
-
-A record is rewritten, and its watchers are notified, only if one of its fields changes. A change
-that the record does not show only marks the service as *rechecked*.
-
-A lock session can depend on checks, and is closed when one of them turns critical or disappears.
-
-Decide which restored instances a good result of a health check confirms.
-
-A backup may list instances that have stopped since. After a restore, an instance is therefore
-*unconfirmed* until something shows that it still runs. ``restores`` lists all ways to confirm one.
-
-Decide whether an instance whose check has timed out may still get calls.
-
-A probe cannot tell a hung instance from one whose workers are all busy. The decision therefore
-depends on whether the service has a *replacement*: another healthy instance, of a version that the
-routing rule has not rejected.
-
-- With a replacement, the timeout counts as a failed check, and the calls go elsewhere.
-- Without one, a call that waits is better than a call that fails. The check is marked as *silent*,
-  so the instance is only suspect and still gets calls, until ``eviction`` gives up on it.
-
-The decision is made again in every log entry that changes the service. The entry that removes the
-last healthy instance thus also gives the timed-out ones back to the consumers.
+An *agent's session* is a TTL check of a node, which the node's agent renews while it runs.
 """
 
 from collections.abc import Sequence
@@ -98,6 +60,164 @@ CHECKS_MAX: Final = 200_000
 
 The limit bounds both memory use and the number of probes that the nodes must run.
 """
+
+
+def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
+    """Add a check to an instance or a node, or redefine it."""
+    record = _record_of_check(catalog, command)
+    if isinstance(record, Refused):
+        return record
+
+    checks = catalog.checks
+    states = _stored_checks(catalog, command.node, record)
+    before = find_state(states, command.check.id)
+    if before is None and (len(states) >= CHECKS_PER_OWNER_MAX or checks.count >= CHECKS_MAX):
+        return Refused(
+            Invalid.code,
+            f"Cannot add a check. The {_describe_target(command)} has {len(states)} checks (limit "
+            f"{CHECKS_PER_OWNER_MAX}), and the registry has {checks.count} (limit {CHECKS_MAX}). "
+            "Remove some checks first.",
+        )
+    if before is not None and _is_of_another_agent(before, command.check):
+        return Refused(
+            Rejected.code,
+            f"Another agent already has the name {command.node!r}. Give each machine its own host "
+            "name or --name.",
+        )
+
+    state = after_put(catalog, command, before)
+    if state != before:
+        _replace_checks(catalog, command.node, record, _including(states, state, catalog.revision))
+        # The Consul API writes an instance and then its checks in one log entry. Merge the two
+        # changes, so that watchers do not see the instance as passing between them.
+        if record is not None and record.revision == catalog.revision:
+            catalog.services.merge_change(record)
+
+    if before is not None:
+        check_key = command.service, command.id, command.node, command.check.id
+        checks.note_redefined(catalog.revision, check_key)
+    return 0
+
+
+def drop_check(catalog: Catalog, command: DropCheck) -> Outcome:
+    record = _record_of_check(catalog, command)
+    if isinstance(record, Refused):
+        return record
+
+    states = _stored_checks(catalog, command.node, record)
+    if find_state(states, command.check_id) is None:
+        return _unknown_check(command)
+
+    remaining = tuple(state for state in states if state.check.id != command.check_id)
+    _replace_checks(catalog, command.node, record, remaining)
+    return 0
+
+
+def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
+    record = _record_of_check(catalog, command)
+    if isinstance(record, Refused):
+        return record
+
+    states = _stored_checks(catalog, command.node, record)
+    before = find_state(states, command.check_id)
+    if before is None:
+        return _unknown_check(command)
+
+    check_key = command.service, command.id, command.node, command.check_id
+    catalog.checks.note_result(catalog.revision, check_key)
+
+    state = after_report(before, command, catalog.now_ms)
+    has_fallen_silent = state.is_silent and state.status != before.status
+    if has_fallen_silent and is_agent_session(state):
+        _undo_evictions(catalog, state)
+    if state != before:
+        _replace_checks(catalog, command.node, record, _including(states, state, catalog.revision))
+
+    # Instances from a restored backup are suspect until something shows that they still run.
+    if command.status != "critical":
+        for confirmed in confirmed_by(catalog, state):
+            set_silence(catalog, confirmed, None)
+    return 0
+
+
+def _record_of_check(
+    catalog: Catalog, command: PutCheck | DropCheck | ReportCheck
+) -> Record | Refused | None:
+    """Return the record of the check's instance, or None for a node's check."""
+    if bool(command.service) == bool(command.node):
+        return Refused(
+            Invalid.code,
+            "A check must belong to either an instance (service and id) or a node. Specify "
+            "exactly one of them.",
+        )
+    if command.node:
+        return None
+    key = command.service, command.id
+    return catalog.find(*key) or not_registered(catalog.services, *key)
+
+
+def _undo_evictions(catalog: Catalog, session: CheckState) -> None:
+    """Undo the evictions on a node whose agent has fallen silent, which may be their real cause.
+
+    An instance whose checks all turned silent after the agent was last heard goes back from
+    critical to suspect.
+    """
+    heard_ms = session.since_ms - session.check.ttl_ms
+    for key in catalog.nodes.on(session.node):
+        checked = catalog.checks.instances[key]
+        silent_since_ms = [state.since_ms for state in checked.checks if state.is_silent]
+        if checked.is_evicted and silent_since_ms and min(silent_since_ms) > heard_ms:
+            catalog.checks.store(key, replace(checked, is_evicted=False))
+
+
+def _is_of_another_agent(state: CheckState, check: Check) -> bool:
+    """Return True if ``check`` would replace the live session of an agent at another address."""
+    before = state.check
+    return (
+        is_agent_session(state)
+        and is_live_agent(state)
+        and bool(before.external and check.external)
+        and check.kind == "ttl"
+        and before.external != check.external
+        and before.registered_from != check.registered_from
+    )
+
+
+def _stored_checks(catalog: Catalog, node: NodeName, record: Record | None) -> States:
+    checks = catalog.checks
+    return checks.of_node(node) if record is None else checks.own(key_of(record))
+
+
+def _including(states: States, state: CheckState, revision: Revision) -> States:
+    """Return ``states`` with ``state`` added at a revision, in place of a check with its id."""
+    by_id = {stored.check.id: stored for stored in states}
+    by_id[state.check.id] = replace(state, revision=revision)
+    return tuple(by_id[check_id] for check_id in sorted(by_id))
+
+
+def _replace_checks(
+    catalog: Catalog, node: NodeName, record: Record | None, states: States
+) -> None:
+    """Store ``states`` as all the checks of an instance or a node."""
+    if record is None:
+        set_node_checks(catalog, node, states)
+        return
+    checked = catalog.checks.instances.get(key_of(record)) or _without_checks(record)
+    set_checked(catalog, record, replace(checked, checks=states))
+
+
+def _describe_target(command: PutCheck | DropCheck | ReportCheck) -> str:
+    if command.node:
+        return f"node {command.node!r}"
+    return f"instance {command.id!r} of {command.service!r}"
+
+
+def _unknown_check(command: DropCheck | ReportCheck) -> Refused:
+    return Refused(
+        UnknownCheck.code,
+        f"The {_describe_target(command)} has no check {command.check_id!r}. "
+        "The check was removed or never registered.",
+    )
 
 
 def after_registration(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) -> States:
@@ -229,7 +349,7 @@ def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
 
     for key in catalog.nodes.on(node):
         record = catalog.services.record(key)
-        checked = checks.instances.get(key) or without_checks(record)
+        checked = checks.instances.get(key) or _without_checks(record)
         health, why = checks.put(key, node, checked)
         _update_record(catalog, record, health, why, record.silence)
     close_locks_with_lost_checks(catalog, node)
@@ -299,13 +419,12 @@ def _update_record(
 
 
 def _mark_rechecked(catalog: Catalog, name: ServiceName) -> None:
-    """Record that a check of one of the service's instances has changed."""
     catalog.checks.revision = catalog.revision
     catalog.checks.revisions[name] = catalog.revision
     catalog.applied.rechecked[name] = None
 
 
-def without_checks(record: Record) -> CheckedInstance:
+def _without_checks(record: Record) -> CheckedInstance:
     """Build the check table's entry for an instance that has had no checks until now.
 
     The record's current health becomes the instance's declared health.
@@ -336,12 +455,23 @@ def confirmed_by(catalog: Catalog, state: CheckState) -> list[Record]:
 
 
 def _has_sign_of_life(catalog: Catalog, key: InstanceKey) -> bool:
-    """Return True if one of an instance's own checks shows whether it is running."""
     return any(state.check.kind in SIGNS_OF_LIFE for state in catalog.checks.own(key))
 
 
 def review_timeouts(catalog: Catalog) -> None:
-    """Decide again for the services that the current log entry has changed."""
+    """Decide whether the timed-out instances of the changed services may still get calls.
+
+    A probe cannot tell a hung instance from one whose workers are all busy. The decision therefore
+    depends on whether the service has a *replacement*: another healthy instance, of a version that
+    the routing rule has not rejected.
+
+    - With a replacement, the timeout counts as a failed check, and the calls go elsewhere.
+    - Without one, a call that waits is better than a call that fails. The check is marked as
+      silent, so the instance is only suspect and still gets calls.
+
+    The decision is made again in every log entry that changes the service. The entry that removes
+    the last healthy instance thus also gives the timed-out ones back to the consumers.
+    """
     # The history attributes each change to the current author, who is still that of the entry's
     # last write. The changes below are the registry's own, which an empty author stands for.
     catalog.services.author = Author()
@@ -386,163 +516,3 @@ def _set_silent(catalog: Catalog, name: ServiceName, *, is_silent: bool) -> None
         if tuple(states) != checked.checks and not checked.is_evicted:
             record = catalog.services.record((name, instance_id))
             set_checked(catalog, record, replace(checked, checks=tuple(states)))
-
-
-def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
-    """Add a check to an instance or a node, or redefine it."""
-    record = _owning_record(catalog, command)
-    if isinstance(record, Refused):
-        return record
-
-    checks = catalog.checks
-    states = _checks_of_owner(catalog, command.node, record)
-    before = find_state(states, command.check.id)
-    if before is None and (len(states) >= CHECKS_PER_OWNER_MAX or checks.count >= CHECKS_MAX):
-        return Refused(
-            Invalid.code,
-            f"Cannot add a check. The {_describe_owner(command)} has {len(states)} checks (limit "
-            f"{CHECKS_PER_OWNER_MAX}), and the registry has {checks.count} (limit {CHECKS_MAX}). "
-            "Remove some checks first.",
-        )
-    if before is not None and _is_of_another_agent(before, command.check):
-        return Refused(
-            Rejected.code,
-            f"Another agent already has the name {command.node!r}. Give each machine its own host "
-            "name or --name.",
-        )
-
-    state = after_put(catalog, command, before)
-    if state != before:
-        _replace_checks(catalog, command.node, record, _including(states, state, catalog.revision))
-        # The Consul API writes an instance and then its checks in one log entry. Merge the two
-        # changes, so that watchers do not see the instance as passing between them.
-        if record is not None and record.revision == catalog.revision:
-            catalog.services.merge_change(record)
-
-    if before is not None:
-        check_key = command.service, command.id, command.node, command.check.id
-        checks.note_redefined(catalog.revision, check_key)
-    return 0
-
-
-def drop_check(catalog: Catalog, command: DropCheck) -> Outcome:
-    record = _owning_record(catalog, command)
-    if isinstance(record, Refused):
-        return record
-
-    states = _checks_of_owner(catalog, command.node, record)
-    if find_state(states, command.check_id) is None:
-        return _unknown_check(command)
-
-    remaining = tuple(state for state in states if state.check.id != command.check_id)
-    _replace_checks(catalog, command.node, record, remaining)
-    return 0
-
-
-def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
-    """Store a result of a check."""
-    record = _owning_record(catalog, command)
-    if isinstance(record, Refused):
-        return record
-
-    states = _checks_of_owner(catalog, command.node, record)
-    before = find_state(states, command.check_id)
-    if before is None:
-        return _unknown_check(command)
-
-    check_key = command.service, command.id, command.node, command.check_id
-    catalog.checks.note_result(catalog.revision, check_key)
-
-    state = after_report(before, command, catalog.now_ms)
-    has_fallen_silent = state.is_silent and state.status != before.status
-    if has_fallen_silent and is_agent_session(state):
-        _undo_evictions(catalog, state)
-    if state != before:
-        _replace_checks(catalog, command.node, record, _including(states, state, catalog.revision))
-
-    # Instances from a restored backup are suspect until something shows that they still run.
-    if command.status != "critical":
-        for confirmed in confirmed_by(catalog, state):
-            set_silence(catalog, confirmed, None)
-    return 0
-
-
-def _owning_record(
-    catalog: Catalog, command: PutCheck | DropCheck | ReportCheck
-) -> Record | Refused | None:
-    """Return the record of the instance that owns the check, or None for a node check."""
-    if bool(command.service) == bool(command.node):
-        return Refused(
-            Invalid.code,
-            "A check must belong to either an instance (service and id) or a node. Specify "
-            "exactly one of them.",
-        )
-    if command.node:
-        return None
-    key = command.service, command.id
-    return catalog.find(*key) or not_registered(catalog.services, *key)
-
-
-def _undo_evictions(catalog: Catalog, session: CheckState) -> None:
-    """Undo the evictions on a node whose agent has fallen silent, which may be their real cause.
-
-    A check is *silent* if it is critical only because nothing has arrived. Its instance is suspect
-    at first, and turns critical when the leader *evicts* it. An instance whose checks all turned
-    silent after the agent was last heard goes back to being only suspect.
-    """
-    heard_ms = session.since_ms - session.check.ttl_ms
-    for key in catalog.nodes.on(session.node):
-        checked = catalog.checks.instances[key]
-        silent_since_ms = [state.since_ms for state in checked.checks if state.is_silent]
-        if checked.is_evicted and silent_since_ms and min(silent_since_ms) > heard_ms:
-            catalog.checks.store(key, replace(checked, is_evicted=False))
-
-
-def _is_of_another_agent(state: CheckState, check: Check) -> bool:
-    """Return True if ``check`` would replace the live session of an agent at another address."""
-    before = state.check
-    return (
-        is_agent_session(state)
-        and is_live_agent(state)
-        and bool(before.external and check.external)
-        and check.kind == "ttl"
-        and before.external != check.external
-        and before.registered_from != check.registered_from
-    )
-
-
-def _checks_of_owner(catalog: Catalog, node: NodeName, record: Record | None) -> States:
-    checks = catalog.checks
-    return checks.of_node(node) if record is None else checks.own(key_of(record))
-
-
-def _including(states: States, state: CheckState, revision: Revision) -> States:
-    """Return ``states`` with ``state`` added at a revision, in place of a check with its id."""
-    by_id = {stored.check.id: stored for stored in states}
-    by_id[state.check.id] = replace(state, revision=revision)
-    return tuple(by_id[check_id] for check_id in sorted(by_id))
-
-
-def _replace_checks(
-    catalog: Catalog, node: NodeName, record: Record | None, states: States
-) -> None:
-    """Store ``states`` as all the checks of an instance or a node."""
-    if record is None:
-        set_node_checks(catalog, node, states)
-        return
-    checked = catalog.checks.instances.get(key_of(record)) or without_checks(record)
-    set_checked(catalog, record, replace(checked, checks=states))
-
-
-def _describe_owner(command: PutCheck | DropCheck | ReportCheck) -> str:
-    if command.node:
-        return f"node {command.node!r}"
-    return f"instance {command.id!r} of {command.service!r}"
-
-
-def _unknown_check(command: DropCheck | ReportCheck) -> Refused:
-    return Refused(
-        UnknownCheck.code,
-        f"The {_describe_owner(command)} has no check {command.check_id!r}. "
-        "The check was removed or never registered.",
-    )

@@ -1,9 +1,8 @@
 """Apply the commands that register and deregister nodes.
 
-In this module, a node is a machine or agent that instances run on. A node can be registered
-explicitly (``entries``), but an unregistered node can also have instances and checks. Each instance
-stores the name of its node, so the list of instances per node is a derived index and is not part of
-the replicated state. Instances without a node are not indexed.
+A node can be registered explicitly (``entries``), but an unregistered node can also have instances
+and checks. Each instance stores the name of its node, so the list of instances per node is a
+derived index and is not part of the replicated state. Instances without a node are not indexed.
 
 Changing a node's entry or checks requires a grant. Naming a node in an instance does not, so the
 catalog records which service came first (see ``Arrivals``).

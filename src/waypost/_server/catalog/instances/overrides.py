@@ -1,15 +1,7 @@
-"""Apply an operator's values to instances, and keep them across registrations.
+"""Apply an operator's weight, metadata or drain to instances, and keep it across registrations.
 
-An *override* is the weight, metadata or drain that an operator has set for an instance. The record
-of an instance combines its inputs in three steps, so readers need not know about overrides:
-
-1. The *provided* values are the registration that the instance's provider last sent. A ``Layer``
-   stores them together with the override.
-2. The *declared* values are the provided ones with the override applied.
-3. The record has the declared values, except that failing health checks worsen its health.
-
-A *drain* gives an instance the health "draining", so that it gets no new calls. A provider can
-drain its own instance. A drain by an operator's override is also called *maintenance*.
+A ``Layer`` stores an override together with the provided values below it. A provider can drain its
+own instance, and a drain by an operator's override is also called *maintenance*.
 
 An override outlives its instance for a while, as in Nacos 2, so that it applies again after a
 restart. ``catalog.overrides.gone`` is the queue of such overrides. It maps each to the time at
@@ -20,13 +12,9 @@ with the instance:
 
 - If several processes serve one address, the older ones have *secondary ids*, which are the
   generated primary id with a suffix. They get a copy of the primary's override, without metadata.
-- An instance that arrives at a drained host *inherits* the drain (see ``host_drains``).
-
-Remember the drained hosts, so that the instances that arrive there start drained.
-
-A drain applies to an instance only when it arrives, and then becomes that instance's override (see
-``overrides.values_for``). The command therefore scans no instances, and an operator can return a
-single instance while its host stays drained.
+- An instance that arrives at a drained host *inherits* the drain as its own override (see
+  ``values_for``). ``DrainHost`` therefore scans no instances, and an operator can return a single
+  instance while its host stays drained.
 """
 
 from itertools import islice

@@ -1,25 +1,12 @@
 """Apply the commands that register, update, take over and deregister instances.
 
-A record shows the combination of three inputs: the provider's registration, an operator's
-``overrides``, and the results of the health checks. The first two give the *declared* health.
-``catalog.checks.declare`` stores it, and returns the worst of that health and the check results. A
-record is *suspect*, and has a ``silence``, if a check has stopped hearing from the instance.
-
-An *incarnation* is a number that distinguishes the processes that use the same instance id. The
-higher one supersedes the lower one, and 0 in a registration asks the catalog to choose.
+The higher incarnation of an instance id supersedes the lower one. With 0, the catalog chooses one
+from a counter, ``catalog.serial``, which never repeats a number. A client requests that incarnation
+when it registers again, so after a data loss it may request one that the counter has not reached.
 
 Registration is the most frequent write, so this module avoids function calls. A test such as ``if
 catalog.overrides.layers:`` only skips a step whose table is empty, and ``Record`` gets positional
 arguments because they are faster.
-
-Check the incarnations that clients request for their instances.
-
-An *incarnation* is a number that distinguishes the processes that use the same instance id. The
-higher one supersedes the lower one.
-
-Usually the catalog chooses an incarnation from a counter, ``catalog.serial``, which never repeats a
-number. A client requests that incarnation when it registers again. After a data loss, clients may
-therefore request incarnations that the counter has not reached.
 """
 
 from msgspec.structs import replace
@@ -34,10 +21,10 @@ from waypost._protocol.native.commands import (
     RegisterChecked,
     SetHealth,
 )
-from waypost._server.catalog.instances import checks as check_states
 from waypost._server.catalog.instances import crashes, overrides
 from waypost._server.catalog.instances.checks import (
     CHECKS_MAX,
+    after_registration,
     instance_gone,
     instance_moved,
     set_checked,
@@ -64,35 +51,6 @@ REQUESTED_MAX = 2**52
 The upper half of the range stays free, so that a client cannot exhaust the counter. Before a
 registration enters the log, ``prepare_takeover`` lets the catalog choose instead of a higher value.
 """
-
-
-def accept_requested(catalog: Catalog, incarnation: int) -> Refused | None:
-    """Advance the counter for a requested incarnation if necessary, or refuse an invalid one."""
-    if 0 < incarnation <= catalog.serial:  # The counter has already reached this number.
-        return None
-    if not 0 < incarnation <= INCARNATION_MAX:
-        return Refused(
-            Invalid.code,
-            f"The incarnation must be between 1 and {INCARNATION_MAX}, but it is {incarnation}. "
-            "Omit it to get a new incarnation.",
-        )
-
-    if catalog.isolates_tenants:
-        # All identities of a secured registry share the counter, so one client must not make it
-        # jump. Skip only the next number, which may be the one that the client has requested.
-        catalog.next_serial()
-    else:
-        catalog.serial = incarnation
-    return None
-
-
-def superseded(instance_id: InstanceId, requested: int, current: int) -> Refused:
-    """Build the error for a command that refers to an outdated incarnation of an instance."""
-    return Refused(
-        Superseded.code,
-        f"Incarnation {requested} of the instance {instance_id!r} was superseded by incarnation "
-        f"{current}. Stop this process, or register without an incarnation to take over the id.",
-    )
 
 
 def register(catalog: Catalog, command: Register) -> Outcome:
@@ -297,7 +255,7 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
             f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
 
-    states = check_states.after_registration(catalog, key, command.checks)
+    states = after_registration(catalog, key, command.checks)
     values = overrides.values_for(catalog, provided)
     declared = provided if values is None else overridden(provided, values)
 
@@ -414,8 +372,35 @@ def remove(
         instance_gone(catalog, record.instance)
 
 
+def accept_requested(catalog: Catalog, incarnation: int) -> Refused | None:
+    """Advance the counter for a requested incarnation if necessary, or refuse an invalid one."""
+    if 0 < incarnation <= catalog.serial:  # The counter has already reached this number.
+        return None
+    if not 0 < incarnation <= INCARNATION_MAX:
+        return Refused(
+            Invalid.code,
+            f"The incarnation must be between 1 and {INCARNATION_MAX}, but it is {incarnation}. "
+            "Omit it to get a new incarnation.",
+        )
+
+    if catalog.isolates_tenants:
+        # All identities of a secured registry share the counter, so one client must not make it
+        # jump. Skip only the next number, which may be the one that the client has requested.
+        catalog.next_serial()
+    else:
+        catalog.serial = incarnation
+    return None
+
+
+def superseded(instance_id: InstanceId, requested: int, current: int) -> Refused:
+    return Refused(
+        Superseded.code,
+        f"Incarnation {requested} of the instance {instance_id!r} was superseded by incarnation "
+        f"{current}. Stop this process, or register without an incarnation to take over the id.",
+    )
+
+
 def unknown_session(session_id: SessionId) -> Refused:
-    """Build the error for a command that refers to a closed or unknown session."""
     return Refused(
         UnknownSession.code,
         f"The session {session_id!r} has ended or never existed. Open a new session and register "

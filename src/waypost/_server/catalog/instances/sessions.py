@@ -1,11 +1,8 @@
 """Apply the commands that open, suspend and end sessions, and update the sessions' instances.
 
-A *session* keeps a client's instances registered while the client is alive. A *lease* is a session
-that holds a single instance. Each time a client opens or resumes a session, the session gets a new
-*attachment* number, by which commands about an earlier connection are recognized and ignored.
-
-A session is *silent* when its client is no longer heard. Its instances are then suspect. It stays
-open while it has instances, and ``eviction`` decides how long that is.
+Commands about an earlier connection have an earlier attachment number, and are ignored. The
+instances of a silent session are suspect. The session stays open while it has instances, and
+``eviction`` decides how long that is.
 """
 
 from msgspec.structs import replace

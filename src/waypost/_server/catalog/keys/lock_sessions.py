@@ -1,16 +1,13 @@
-"""Apply the commands that open and close lock sessions, which hold locks on keys.
+"""Apply the commands that open and close lock sessions.
 
-Consul calls these "sessions". A lock session with a TTL is backed by an ordinary client session,
-whose id ``session_of`` returns. It is thus renewed and expired by the same mechanism as instances,
-so renewals involve neither the log nor the leader, and a registry outage does not expire it. The
-lease is twice the TTL, as in Consul (``SessionTTLMultiplier``). Clients such as Patroni rely on
-this and request half of the time that they need.
+A lock session with a TTL is backed by an ordinary client session, whose id ``session_of`` returns.
+It is thus renewed and expired by the same mechanism as instances, so renewals involve neither the
+log nor the leader, and a registry outage does not expire it. The lease is twice the TTL, as in
+Consul (``SessionTTLMultiplier``). Clients such as Patroni rely on this and request half of the time
+that they need.
 
-If a lock session ends while it holds a key, the key cannot be acquired until the lock delay has
-passed. This gives the former holder time to notice that it lost the lock (Burrows, Chubby, OSDI
+The lock delay gives the former holder time to notice that it lost the lock (Burrows, Chubby, OSDI
 2006, section 2.4).
-
-All times are cluster time, taken from the log entry being applied.
 """
 
 from typing import Final
@@ -119,7 +116,6 @@ def close_locks_with_lost_checks(catalog: Catalog, node: NodeName) -> None:
 
 
 def lost_check(node: NodeName, check_id: str) -> Refused:
-    """Build the error for a new lock session that depends on a critical or unknown check."""
     return Refused(
         Invalid.code,
         f"The check {check_id!r} on node {node!r} is critical or does not exist. Fix the check, or "
@@ -128,7 +124,6 @@ def lost_check(node: NodeName, check_id: str) -> Refused:
 
 
 def unknown_lock_session(lock_session_id: str) -> Refused:
-    """Build the error for a command that refers to a closed or unknown lock session."""
     return Refused(
         UnknownLockSession.code,
         f"The lock session {lock_session_id!r} has ended or never existed. Open a new lock "

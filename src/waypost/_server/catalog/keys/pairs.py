@@ -1,11 +1,8 @@
-"""Stage key operations in a draft that is committed only if all of them succeed.
+"""Write, lock and delete keys, in a draft that is committed only if all operations succeed.
 
 Each operation sees the effects of the previous operations. The key table changes only in
-``commit``, which replays the same steps in the same order. A single-key command is a draft with one
-operation.
-
-A key can also be a lock. Its ``holder`` is the id of the lock session that has acquired it, or "",
-and its ``lock_index`` counts how often it has been acquired.
+``Draft.commit``, which replays the same steps in the same order. A single-key command is a draft
+with one operation.
 """
 
 from collections.abc import Iterator

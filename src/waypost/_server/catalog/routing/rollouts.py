@@ -1,19 +1,12 @@
 """Decide whether a version is accepted, is a canary or is rejected.
 
-A service's routing rule remembers a *verdict* for each recent version: accepted or rejected. A new
-version first runs as a *canary*, which gets a limited share of the calls. The *rollout* raises that
-share in steps, and ends with the verdict. A version that is accepted without evidence from its
-calls is labeled "not measured".
+Each function takes a service's routing rule and returns the next one. A rollout is *started* when
+it is created, and has *begun* once its canary has registered. The argument ``running`` maps each
+version with an instance that is not draining to its number of healthy instances, which may be 0.
 
-A rollout is *started* when it is created, and has *begun* once its canary has registered.
-
-Each function takes a service's routing rule and returns the next one. The catalog calls
-``after_registration`` in the log entry that registers an instance, so neither a consumer nor a
-readiness probe can see a new version before its rule. Operators and the rollout controller use the
-other functions. ``docs/explanation/versions.md`` states the rules for users.
-
-The argument ``running`` maps each version with an instance that is not draining to its number of
-healthy instances, which may be 0.
+The catalog calls ``after_registration`` in the log entry that registers an instance, so neither a
+consumer nor a readiness probe can see a new version before its rule. Operators and the rollout
+controller use the other functions. ``docs/explanation/versions.md`` states the rules for users.
 """
 
 from collections.abc import Collection, Mapping
@@ -100,13 +93,11 @@ def accepting(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
 
 
 def _mark_unmeasured(rule: RoutingRule, version: str) -> RoutingRule:
-    """Return the rule in which an accepted version has the label "not measured"."""
     others = (other for other in rule.unmeasured if other != version and other in rule.accepted)
     return replace(rule, unmeasured=(*others, version))
 
 
 def _without_verdicts(rule: RoutingRule, versions: Collection[str]) -> RoutingRule:
-    """Return the rule in which ``versions`` are neither accepted nor rejected."""
     return replace(
         rule,
         accepted=tuple(version for version in rule.accepted if version not in versions),

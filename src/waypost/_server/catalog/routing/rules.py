@@ -1,8 +1,4 @@
-"""Store and remove routing rules, and announce changes of rules and call settings.
-
-A routing rule divides a service's calls among its versions. It contains an operator's *split* (the
-fixed ``shares`` of the versions), the latest *rollout* of a canary version, and the versions that
-were accepted or rejected. ``rollouts`` computes the rules that this module stores.
+"""Store and remove routing rules, enforce mutual TLS, and announce these changes.
 
 There are two kinds of ``SetRouting`` command:
 
@@ -13,11 +9,10 @@ There are two kinds of ``SetRouting`` command:
 A rule is independent of its service's instances, so it may precede and outlive them. It also
 outlives the identity that wrote it, because a revocation must not move traffic.
 
+The enforcement of mutual TLS is independent of the service's declaration, so a file that omits the
+setting cannot end it.
+
 Invariant: A service with automatic rollouts has a rule, which remembers its versions.
-
-Start and end the enforcement of mutual TLS for a service.
-
-The setting is independent of the service's declaration, so a file that omits it cannot end it.
 """
 
 from collections import Counter
@@ -73,7 +68,6 @@ TOO_MANY: Final = Refused(
 
 
 def set_routing(catalog: Catalog, command: SetRouting) -> Outcome:
-    """Store or remove a service's rule."""
     service = command.service
     rules = catalog.routing_rules
     if refused := _refusal_of_write(catalog, command):
@@ -186,7 +180,7 @@ def review_canaries(catalog: Catalog) -> None:
     """Judge the automatic canaries that the current log entry has made healthy for the first time.
 
     Such a canary is accepted at once if no other version has a usable instance. Call this after
-    ``timeouts.review_timeouts``, which decides whether the instances with timed-out checks are still usable.
+    ``review_timeouts``, which decides whether the instances with timed-out checks are still usable.
     """
     rules = catalog.routing_rules
     canaries: dict[ServiceName, str] = {}  # The canary version of each service to examine.

@@ -3,9 +3,6 @@
 A frame is a positional MessagePack array: the ``tag`` of its class, followed by its fields. For
 example, a ``Records`` frame is ``[2, service, revision, [record, ...]]``. The tags and the order of
 the fields are stored on disk, so they must not change. A large table spans several frames.
-
-``snapshot_writer`` produces the frames, ``snapshot_loader`` reads them, and ``snapshot_format``
-adds their lengths and checksums.
 """
 
 from collections.abc import Callable
@@ -99,25 +96,17 @@ class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Sessions(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """The sessions of clients."""
-
     sessions: list[SessionRow]
 
 
 class Records(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """Instance records of one service."""
-
     service: ServiceName
     revision: Revision
     records: list[Record]
 
 
 class Windows(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Each client's id and its *window* of recent writes, which is used to detect retries.
-
-    A window is a flat list with three items per write: its sequence number, its revision, and its
-    outcome or None. For example, ``[7, 120, 0, 8, 125, None]`` describes the writes 7 and 8.
-    """
+    """Each client's id and its window of recent writes (see ``deduplication``)."""
 
     windows: list[tuple[str, list[int | None]]]
 
@@ -135,14 +124,10 @@ class Checked(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class NodeChecks(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """The checks of each node."""
-
     rows: list[tuple[NodeName, States]]
 
 
 class Nodes(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The registered nodes."""
-
     rows: list[NodeEntry]
 
 
@@ -171,44 +156,30 @@ class Gone(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
 
 
 class Hosts(msgspec.Struct, frozen=True, array_like=True, tag=55, gc=False):
-    """The drained hosts."""
-
     rows: list[tuple[HostKey, DrainedHost]]
 
 
 class Rules(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
-    """The routing rule of each service."""
-
     rows: list[tuple[ServiceName, RoutingRule]]
 
 
 class Declared(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
-    """The declared services."""
-
     rows: list[tuple[ServiceName, DeclaredService]]
 
 
 class Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
-    """The source of each declared entry."""
-
     rows: list[tuple[EntryKey, EntrySource]]
 
 
 class Workers(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
-    """The declared workers."""
-
     rows: list[tuple[ServiceName, DeclaredWorker]]
 
 
 class Jobs(msgspec.Struct, frozen=True, array_like=True, tag=50, gc=False):
-    """The declared jobs."""
-
     rows: list[tuple[ServiceName, DeclaredJob]]
 
 
 class Runs(msgspec.Struct, frozen=True, array_like=True, tag=51, gc=False):
-    """The runs of each worker and job."""
-
     rows: list[tuple[ServiceName, tuple[Run, ...]]]
 
 
@@ -287,8 +258,6 @@ class Owned(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
 
 
 class Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
-    """Identities with their grants and token hashes."""
-
     identities: list[Identity]
 
 
@@ -299,8 +268,6 @@ class Logouts(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
 
 
 class Trusted(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
-    """The trust rules."""
-
     rules: list[TrustRule]
 
 

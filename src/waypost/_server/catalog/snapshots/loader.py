@@ -1,4 +1,4 @@
-"""Rebuild a catalog from the decoded frames of a snapshot (see ``snapshot_frames``)."""
+"""Rebuild a catalog from the decoded frames of a snapshot."""
 
 from waypost._protocol.native.wire import WRITES_PER_CLIENT
 from waypost._protocol.versions import NEWEST
@@ -38,7 +38,6 @@ class SnapshotLoader:
         """The suspect instances, which become ``ServiceTable.silent``."""
 
     def take(self, frame: Frame) -> None:
-        """Add the contents of one frame to the catalog."""
         catalog = self._catalog
         match frame:
             case frames.Head():

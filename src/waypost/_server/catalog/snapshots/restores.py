@@ -1,22 +1,20 @@
-"""Mark the catalog's instances and rollouts as uncertain after a restore has lost writes.
+"""Adapt a catalog from a backup, which lacks the writes that came later.
 
-A restored catalog may list instances that have stopped since the backup. Each usable instance is
-therefore marked as *unconfirmed*, a kind of suspect (see ``routing.unconfirmed``), until it shows
-that it is still running. These events confirm an instance:
+The command that restores calls ``renumber`` once, and all nodes start from the resulting snapshot.
+A backup cannot tell how far the lost log went, or how often the backup was restored before. The
+clock can: it counts faster than a log grows, so its count is above the revisions of every earlier
+history.
+
+The nodes then write ``MarkRestored``. It pauses the running rollouts, which may have ended since
+the backup, and marks each usable instance as unconfirmed. These events confirm an instance:
 
 - A registration confirms any instance.
 - A renewal confirms an instance with a lease. Attaching a connection's session does not, because
   its process may have deregistered the instance since the backup.
-- A check result confirms an instance without a session (see ``confirmations``).
+- A check result confirms an instance without a session (see ``confirmed_by``).
 
 An instance with neither a session nor a suitable check would stay unconfirmed, so it is marked only
-if it is already suspect. Running rollouts are paused, because they may have ended since the backup.
-
-Move a restored catalog past every revision that clients may have seen.
-
-A backup cannot tell how far the lost log went, or how often the backup was restored before. The
-clock can: it counts faster than a log grows, so its count is above the revisions of every earlier
-history. The command that restores does this once, and all nodes start from the resulting snapshot.
+if it is already suspect.
 """
 
 from typing import Final

@@ -1,1 +1,1 @@
-"""This package contains the catalog's tables and indexes, but no command handlers."""
+"""The catalog's tables and indexes. The command handlers are in the packages beside this one."""

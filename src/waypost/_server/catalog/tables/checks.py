@@ -1,12 +1,7 @@
 """The table of health checks, indexed by instance and by node.
 
-A *node* is a machine that instances run on, and its checks apply to all of those instances. An
-instance's *declared* health is what its provider or an operator has set. Its *effective* health is
-the worst of the declared health and the results of the checks.
-
-A check is *silent* if it is critical only because nothing has arrived, such as a TTL check that was
-not renewed. A silent check first makes the instance suspect, and does not affect its health. It
-counts as critical only once the instance has been *evicted* (see ``catalog.eviction``).
+An instance's *effective* health is the worst of its declared health and the results of its checks.
+A silent check only makes the instance suspect, and counts as critical once it has been evicted.
 """
 
 from collections.abc import Iterable
@@ -40,7 +35,7 @@ class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
 
 
 class CheckTable:
-    """All health checks, grouped by the instance or node that owns them.
+    """All health checks, grouped by their instance or node.
 
     The values are immutable and reads never modify the table, so a shallow copy is a consistent
     snapshot.

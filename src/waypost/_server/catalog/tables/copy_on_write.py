@@ -1,9 +1,8 @@
-"""A copy-on-write view of a table at one point in time.
+"""Views of a table that avoid copying all of it.
 
-Each value is copied when the reader reaches it or just before it is modified, whichever happens
-first. Neither the reader nor the writer ever has to wait for more than one value to be copied.
-
-A writable view of a dict that neither modifies nor copies the original.
+A ``Capture`` lets a snapshot read a table as of one point in time. Each value is copied when the
+reader reaches it or just before it is modified, whichever happens first, so neither side waits for
+more than one copy. An ``overlay`` lets the dry run of a transaction write without changing a table.
 """
 
 from collections.abc import Callable, Iterator, Mapping, MutableMapping

@@ -27,11 +27,11 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     exit_code: int | None
     failure: str
     since_ms: int
-    """The cluster time of the record."""
+    """The cluster time at which the run started or ended."""
     time_ms: int
-    """The Unix time of the record."""
+    """The same moment in Unix time."""
     due_in_ms: int | None = None
-    """The time from the record until the next run of a scheduled job is due."""
+    """The time from that moment until the next run of a scheduled job is due."""
     crashes: int = 0
     """The crashes in a row of a worker's version on this host, including that of this run."""
     first_crash_ms: int = 0

@@ -3,11 +3,7 @@
 A token is first *valid*. After it has *expired*, it is still recognized for some time, although it
 authenticates nobody. Finally, it is *forgotten*.
 
-A *trust rule* lets programs log in with a JWT. The identities that it creates for them are called
-*workloads*.
-
-An identity's *stamp* is copied into its certificates for mutual TLS, and a new stamp invalidates
-them. An identity with an empty stamp, such as a revoked workload, may call no service.
+An identity with an empty stamp, such as a revoked workload, may call no service.
 """
 
 import copy
@@ -44,8 +40,6 @@ ConsoleSession = tuple[int, int]
 
 
 class IdentityTable:
-    """All identities, indexed by name and by token hash."""
-
     __slots__ = (
         "_ends_ms",
         "_forgets_ms",
@@ -83,11 +77,9 @@ class IdentityTable:
         self.revoked: set[str] = set()
         """The names of the identities with ``is_revoked``."""
         self.identities_by_rule: Counter[str] = Counter()
-        """The number of identities of each trust rule."""
         self.tokens_by_rule: Counter[str] = Counter()
         """The number of valid tokens of each trust rule."""
         self.expired_by_rule: Counter[str] = Counter()
-        """The number of expired tokens of each trust rule."""
         self.is_enforced = False
         self.revision: Revision = 0
         """The revision of the latest change, or 0 if no identity has ever existed."""
@@ -154,7 +146,6 @@ class IdentityTable:
         self._count(identity, 1)
 
     def drop(self, name: str) -> None:
-        """Remove an identity if it exists."""
         before = self.by_name.pop(name, None)
         if before is not None:
             self.callers_version = object()
@@ -185,7 +176,6 @@ class IdentityTable:
                 del self.expired_by_rule[rule]
 
     def recount(self) -> None:
-        """Recompute ``has_admin``, ``next_end_ms`` and ``next_forget_ms``."""
         self.has_admin = any(map(is_lasting_admin, self.by_name.values()))
         self.next_end_ms = min(self._ends_ms.values(), default=0)
         self.next_forget_ms = min(self._forgets_ms.values(), default=0)

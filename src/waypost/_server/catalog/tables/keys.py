@@ -68,8 +68,6 @@ class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KeyTable:
-    """All key-value pairs, sorted by key."""
-
     __slots__ = (
         "_by_key",
         "_chunks",
@@ -228,7 +226,6 @@ class KeyTable:
             self._starts.insert(number + 1, chunk[half].key)
 
     def drop(self, key: str, revision: Revision) -> None:
-        """Delete a key if it exists."""
         if self.find(key) is not None:
             self._remove_key(key)
             self.revision = revision
@@ -326,7 +323,6 @@ class KeyTable:
         return list(self._tombstones.items())
 
     def restore_tombstones(self, tombstones: list[tuple[str, Revision]]) -> None:
-        """Restore tombstones from a snapshot, preserving their order."""
         self._tombstones.update(tombstones)
         for key, _ in tombstones:
             insort(self._tombstone_keys, key)
@@ -348,7 +344,6 @@ def _range_under(chunk: list[Pair], prefix: str) -> tuple[int, int]:
 
 
 def _common_prefix(one: str, other: str) -> str:
-    """Return the longest common prefix of two strings."""
     size = 0
     size_max = min(len(one), len(other))
     while size < size_max and one[size] == other[size]:

@@ -1,8 +1,4 @@
-"""The table of lock sessions and lock delays.
-
-A *lock session* holds locks on keys, and ends if one of the health checks that it depends on fails.
-A *lock delay* keeps a key from being locked again for some time after its lock session has ended.
-"""
+"""The table of lock sessions and lock delays."""
 
 from typing import Final, Literal
 
@@ -23,8 +19,6 @@ A smaller table uses too little memory to be worth pruning.
 
 
 class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A Consul-style session that can hold locks on keys."""
-
     id: str
     name: str
     node: str
@@ -96,7 +90,6 @@ class LockSessionTable:
         return [(key, until) for key, until in self._delays.items() if until > now_ms]
 
     def restore_delays(self, delays: list[tuple[str, int]]) -> None:
-        """Restore lock delays from a snapshot."""
         self._delays.update(delays)
 
 

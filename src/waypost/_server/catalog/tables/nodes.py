@@ -1,7 +1,6 @@
 """The table of nodes, with an index of the instances on each node.
 
-A *node* here is a machine that instances run on. It exists if it has been registered, which gives
-it an *entry*, or if an instance names it.
+A node exists if it has been registered, which gives it an *entry*, or if an instance names it.
 """
 
 from collections.abc import Iterator
@@ -96,7 +95,6 @@ class NodeTable:
         return [(service, instance_id) for service in services]
 
     def has_any(self, name: NodeName) -> bool:
-        """Return True if the node has at least one instance."""
         return name in self._instances
 
     def rank(self, name: NodeName, service: ServiceName) -> int:

@@ -1,9 +1,4 @@
-"""Store the values with which operators override those of an instance's provider.
-
-The *provider* is the program that registers an instance. An operator can override the instance's
-weight and metadata, or *drain* it (``enabled=False``) so that it gets no new calls. The override
-outlives the registration, so that it still applies after a restart.
-"""
+"""The table of overrides and drained hosts. A drain is an override with ``enabled=False``."""
 
 from typing import Final
 

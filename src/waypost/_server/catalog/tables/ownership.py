@@ -1,7 +1,6 @@
 """The table of resource owners and their quota usage.
 
-A quota applies to a *tenant*, which is a single identity or a trust rule. The identities of a trust
-rule are its *subjects*, and share its quota. A subject may use no more than it leaves free for the
+The subjects of a trust rule share its quota. A subject may use no more than it leaves free for the
 others (see ``tenants.fair_room``), so a single subject can take about half of the quota.
 """
 
@@ -111,7 +110,6 @@ class OwnerTable:
         return list(self._resources.get(name, ()))
 
     def put(self, resource: Resource, share: Share) -> None:
-        """Set the owner and the usage of a resource."""
         owner = share.owner
         before = self.owned.get(resource, _NOTHING)
         if before is not _NOTHING and before.owner != owner:

@@ -62,7 +62,6 @@ class ServiceEntry(Mapping[InstanceId, Record]):
         return copy
 
     def overlaid(self) -> "ServiceEntry":
-        """Return a copy-on-write view of the rows."""
         copy = ServiceEntry(self.name)
         copy.rows = overlay(self.rows)
         return copy
@@ -196,12 +195,10 @@ class ServiceTable:
 
 
 def key_of(record: Record) -> InstanceKey:
-    """Return the (service, id) key of a record's instance."""
     return record.instance.service, record.instance.id
 
 
 def not_registered(services: ServiceTable, name: ServiceName, instance_id: InstanceId) -> Refused:
-    """Build the error for a command that refers to an unknown service or instance."""
     if name in services.by_name:
         return Refused(
             UnknownInstance.code,

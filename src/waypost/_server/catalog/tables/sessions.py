@@ -77,8 +77,6 @@ class _SharedValues(dict[str | int, Any]):
 
 
 class SessionTable:
-    """All open sessions, sharded by id."""
-
     __slots__ = ("_by_node", "_count", "captures", "shards", "shared")
 
     def __init__(self) -> None:
@@ -144,7 +142,6 @@ class SessionTable:
         return list(self._by_node)
 
     def count_of_node(self, node: str) -> int:
-        """Return the number of sessions that are attached to a node."""
         return sum(map(len, self._by_node.get(node, ())))
 
     def of_node(self, node: str) -> Iterator[Session]:
@@ -166,7 +163,6 @@ class SessionTable:
 
 
 def shard_of(session_id: SessionId) -> int:
-    """Return the number of the shard that stores the given session id."""
     return crc32(session_id.encode()) % SHARDS
 
 

@@ -26,8 +26,6 @@ class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A node whose key the cluster has accepted."""
-
     name: str
     nid: int
     """The node id, or 0 if the node had not generated it yet."""
@@ -43,10 +41,7 @@ class _Member(Protocol):
 
 
 class Trust(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's trust state: secret fingerprints, invites and node keys.
-
-    The struct is immutable. It is small and rarely changes, so copying it for each change is cheap.
-    """
+    """The struct is immutable. It is small and rarely changes, so copying it is cheap."""
 
     fingerprint: str = ""
     """The fingerprint of the current cluster secret.
