@@ -90,106 +90,6 @@ _WAITING_WITHOUT_DETAILS: Final = (
 )
 
 
-async def send_request(
-    address: str, request_frame: bytes, keys: NodeKeys
-) -> tuple[BootstrapResponse, bytes]:
-    """Send a bootstrap request, and return the response and the peer's authenticated key."""
-    host, port = split_host_port(address)
-    with contextlib.closing(_SingleRequestConnection()) as connection:
-        addresses = await server_names().resolve(host)
-        async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            transport = await connect_to_any(connection, addresses, port, **keys.tls.dial_arguments)
-            credentials = peer_credentials(transport)
-            require_secret(credentials, keys.fingerprint)
-            decode = peer_frames.decode_bootstrap_response
-            return await connection.send_request(request_frame, decode), credentials.key
-
-
-async def redeem_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
-    """Exchange an invite for the cluster secret, after verifying the node's fingerprint."""
-    with contextlib.closing(_SingleRequestConnection()) as connection:
-        addresses = await server_names().resolve(address.host)
-        async with asyncio.timeout(INVITE_TIMEOUT_S):
-            await connect_to_node(connection, addresses, address.port, fingerprint)
-            request_frame = encode_frame(INVITED, 1, peer_frames.encode(invited))
-            return await connection.send_request(request_frame, peer_frames.decode_admitted)
-
-
-class _SingleRequestConnection(asyncio.Protocol):
-    """A connection for a single request and its response."""
-
-    def __init__(self) -> None:
-        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
-        """The received data. An empty chunk means that the connection has closed."""
-        self._transport: asyncio.Transport | None = None
-
-    async def send_request(self, request_frame: bytes, decode: Callable[[bytes], _T]) -> _T:
-        """Send the request, and return the decoded response or raise the server's error."""
-        reader = FrameReader(REQUEST_BYTES_MAX)
-        if self._transport is not None:
-            self._transport.write(request_frame)
-        try:
-            while chunk := await self._chunks.get():
-                for kind, _, body in reader.feed(chunk):
-                    if kind == wire.FAULT:
-                        raise error_of(wire.decode_fault(body))
-                    return decode(body)
-        except (ProtocolViolation, *UNDECODABLE) as error:
-            raise Unavailable(with_cause("The server is not a Waypost node", error)) from None
-        raise ConnectionResetError("The connection closed without a response.")
-
-    def close(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-
-    def data_received(self, data: bytes) -> None:
-        self._chunks.put_nowait(data)
-
-    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self._transport = None
-        self._chunks.put_nowait(b"")
-
-
-class StartupConnection(asyncio.Protocol):
-    """Handles an incoming connection from a peer or client before this node has a cluster."""
-
-    def __init__(self, respond: Callable[[asyncio.BaseTransport, int, bytes], bytes]) -> None:
-        """Create the handler.
-
-        ``respond`` receives the transport and a request's frame kind and body. It returns the body
-        of the response, or raises a ``WaypostError``, which is sent to the other side.
-        """
-        self._respond = respond
-        self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
-        self._transport: asyncio.Transport
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-        # A peer sends only one request on this connection. Close the connection after the request
-        # deadline, so that idle connections do not accumulate.
-        asyncio.get_running_loop().call_later(wire.DEADLINE_MS / 1000, self._transport.abort)
-
-    def data_received(self, data: bytes) -> None:
-        try:
-            for kind, frame_id, body in self._reader.feed(data):
-                self._handle_request(kind, frame_id, body)
-        except (ProtocolViolation, *UNDECODABLE):
-            self._transport.abort()
-
-    def _handle_request(self, kind: int, frame_id: int, body: bytes) -> None:
-        try:
-            response = self._respond(self._transport, kind, body)
-        except WaypostError as error:
-            fault = wire.Fault(error.code, error.message)
-            self._transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
-            self._transport.close()
-        else:
-            self._transport.write(encode_frame(BOOTSTRAP_RESPONSE, frame_id, response))
-
-
 class NewNode(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a new node that has not joined or bootstrapped a cluster yet."""
 
@@ -241,12 +141,12 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
 
     others = [address for name, address in node.members.items() if name != node.name]
     pollers = [loop.create_task(search.poll(address)) for address in (*others, *node.seeds)]
-    reporter = loop.create_task(search.keep_logging())
+    logging_task = loop.create_task(search.keep_logging())
 
     try:
         return await search.outcome
     finally:
-        await cancel_all((*pollers, reporter))
+        await cancel_all((*pollers, logging_task))
 
 
 class _Candidate(NamedTuple):
@@ -467,7 +367,7 @@ class _ClusterSearch:
         outcome = self.outcome
         has_cluster = outcome.done() and not outcome.cancelled() and outcome.exception() is None
         if has_cluster:
-            return response_for(node.nid, node.name, outcome.result())
+            return _response_for(node.nid, node.name, outcome.result())
         return BootstrapResponse(
             PEER_VERSION,
             node.nid,
@@ -477,7 +377,7 @@ class _ClusterSearch:
         )
 
 
-def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
+def _response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
     """Build the bootstrap response of a node that belongs to a cluster."""
     epoch = encode_epoch(cluster.epoch)
     return BootstrapResponse(
@@ -489,3 +389,103 @@ def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResp
         released=cluster.released,
         bootstraps_secured=cluster.bootstraps_secured,
     )
+
+
+async def send_request(
+    address: str, request_frame: bytes, keys: NodeKeys
+) -> tuple[BootstrapResponse, bytes]:
+    """Send a bootstrap request, and return the response and the peer's authenticated key."""
+    host, port = split_host_port(address)
+    with contextlib.closing(_SingleRequestConnection()) as connection:
+        addresses = await server_names().resolve(host)
+        async with asyncio.timeout(REQUEST_TIMEOUT_S):
+            transport = await connect_to_any(connection, addresses, port, **keys.tls.dial_arguments)
+            credentials = peer_credentials(transport)
+            require_secret(credentials, keys.fingerprint)
+            decode = peer_frames.decode_bootstrap_response
+            return await connection.send_request(request_frame, decode), credentials.key
+
+
+async def redeem_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
+    """Exchange an invite for the cluster secret, after verifying the node's fingerprint."""
+    with contextlib.closing(_SingleRequestConnection()) as connection:
+        addresses = await server_names().resolve(address.host)
+        async with asyncio.timeout(INVITE_TIMEOUT_S):
+            await connect_to_node(connection, addresses, address.port, fingerprint)
+            request_frame = encode_frame(INVITED, 1, peer_frames.encode(invited))
+            return await connection.send_request(request_frame, peer_frames.decode_admitted)
+
+
+class _SingleRequestConnection(asyncio.Protocol):
+    """A connection for a single request and its response."""
+
+    def __init__(self) -> None:
+        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
+        """The received data. An empty chunk means that the connection has closed."""
+        self._transport: asyncio.Transport | None = None
+
+    async def send_request(self, request_frame: bytes, decode: Callable[[bytes], _T]) -> _T:
+        """Send the request, and return the decoded response or raise the server's error."""
+        reader = FrameReader(REQUEST_BYTES_MAX)
+        if self._transport is not None:
+            self._transport.write(request_frame)
+        try:
+            while chunk := await self._chunks.get():
+                for kind, _, body in reader.feed(chunk):
+                    if kind == wire.FAULT:
+                        raise error_of(wire.decode_fault(body))
+                    return decode(body)
+        except (ProtocolViolation, *UNDECODABLE) as error:
+            raise Unavailable(with_cause("The server is not a Waypost node", error)) from None
+        raise ConnectionResetError("The connection closed without a response.")
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._chunks.put_nowait(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._transport = None
+        self._chunks.put_nowait(b"")
+
+
+class StartupConnection(asyncio.Protocol):
+    """Handles an incoming connection from a peer or client before this node has a cluster."""
+
+    def __init__(self, respond: Callable[[asyncio.BaseTransport, int, bytes], bytes]) -> None:
+        """Create the handler.
+
+        ``respond`` receives the transport and a request's frame kind and body. It returns the body
+        of the response, or raises a ``WaypostError``, which is sent to the other side.
+        """
+        self._respond = respond
+        self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
+        self._transport: asyncio.Transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        # A peer sends only one request on this connection. Close the connection after the request
+        # deadline, so that idle connections do not accumulate.
+        asyncio.get_running_loop().call_later(wire.DEADLINE_MS / 1000, self._transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for kind, frame_id, body in self._reader.feed(data):
+                self._handle_request(kind, frame_id, body)
+        except (ProtocolViolation, *UNDECODABLE):
+            self._transport.abort()
+
+    def _handle_request(self, kind: int, frame_id: int, body: bytes) -> None:
+        try:
+            response = self._respond(self._transport, kind, body)
+        except WaypostError as error:
+            fault = wire.Fault(error.code, error.message)
+            self._transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
+            self._transport.close()
+        else:
+            self._transport.write(encode_frame(BOOTSTRAP_RESPONSE, frame_id, response))

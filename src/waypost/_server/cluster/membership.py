@@ -89,169 +89,6 @@ Credentials are not allowed, because they are configured separately on each node
 """
 
 
-class EpochChanges:
-    """Starts the next epoch, and responds to the preflight requests of other nodes."""
-
-    def __init__(
-        self,
-        me: PeerHello,
-        engine: MemberEngine,
-        peers: Peers,
-        calls: PeerCalls,
-        *,
-        trusted_nodes: TrustedNodes,
-        leadership: Leadership,
-        external_logs: EtcdOnDemand,
-        clock: Callable[[], int],
-    ) -> None:
-        self._me = me
-        self._engine = engine
-        self._peers = peers
-        self._calls = calls
-        self._trusted_nodes = trusted_nodes
-        self._leadership = leadership
-        self._external_logs = external_logs
-        self._clock = clock
-        calls.serve(PREFLIGHT, self._handle_preflight)
-
-    async def commit(
-        self, engine: str, members: dict[int, Peer], settings: dict[str, str] | None = None
-    ) -> None:
-        """Commit a change of the engine or members, and wait until it has taken effect.
-
-        ``settings`` are the engine's settings. None keeps those of the current epoch.
-        """
-        current = self._engine.member_status.epoch
-        if engine == ALONE and len(members) > 1:
-            engine = CLUSTER_ENGINE
-
-        # Refresh this node's entry in the member list. If the node was started as a single-node
-        # cluster, the existing entry has no address.
-        if self._me.nid in members:
-            members[self._me.nid] = Peer(self._me.name, self._me.address, self._peers.keys.key_hash)
-
-        settings = dict(current.settings) if settings is None else settings
-        if engine == ETCD:
-            settings = await self._preflight(members, settings)
-
-        try:
-            async with asyncio.timeout(CHANGE_S):
-                await self._propose(engine, members, settings, after_epoch=current.number)
-        except TimeoutError:
-            raise TimedOut(
-                f"The membership change was not committed within {CHANGE_S:g} s but may still be "
-                "applied. Check 'waypost cluster status' before retrying."
-            ) from None
-
-        number = current.number + 1
-        log.info(
-            "Starting epoch %d with engine %s and members %s.", number, engine, names_of(members)
-        )
-        await self._until_operational(number)
-
-    async def _propose(
-        self, engine: str, members: dict[int, Peer], settings: dict[str, str], *, after_epoch: int
-    ) -> None:
-        """Propose the epoch that follows ``after_epoch``, and retry if the refusal is temporary."""
-        me = self._me.nid
-        first_leader = me if me in members else self._leadership.best_of(members)
-        retry_until_ns = self._clock() + int(RELEASE_S * 1e9)
-
-        # Let the previous change take effect first.
-        await poll_until(lambda: self._engine.member_status.released, RELEASE_S, self._clock)
-        # Revoke the keys of the nodes that it removed, because the next epoch will not list them.
-        await self._trusted_nodes.record_nodes()
-
-        while self._engine.member_status.epoch.number == after_epoch:
-            try:
-                await self._engine.change(engine, members, first_leader, settings)
-                return
-            except Unavailable as error:
-                if self._clock() > retry_until_ns or not self._may_retry(error, members):
-                    raise
-            await asyncio.sleep(CHANGE_AGAIN_S)
-
-        # Another change has started a new epoch, so ``members`` is out of date.
-        raise Unavailable("The cluster's members changed in the meantime. Try again.")
-
-    def _may_retry(self, error: Unavailable, members: dict[int, Peer]) -> bool:
-        """Return True if a refused change may only have to wait for members that are running.
-
-        A new leader counts a member only after the member's first sync, so it may refuse a change
-        although a majority is running. That refusal is a plain ``Unavailable``.
-
-        Its subclasses have other causes and are not retried. After a ``TimedOut``, in particular,
-        the change may still be applied.
-        """
-        running = [nid for nid in members if nid == self._me.nid or self._peers.is_up(nid)]
-        has_majority = 2 * len(running) > len(members)
-        return type(error) is Unavailable and self._leadership.leads() and has_majority
-
-    async def _preflight(
-        self, members: dict[int, Peer], settings: dict[str, str]
-    ) -> dict[str, str]:
-        """Verify that each reachable member can use etcd.
-
-        Return ``settings`` extended with the etcd cluster's id.
-        """
-        if not settings.get("endpoints"):
-            raise Invalid("No etcd endpoint was given. Pass --etcd http://host:port.", field="etcd")
-
-        body = msgspec.msgpack.encode(settings)
-        others = [nid for nid in members if nid != self._me.nid and self._peers.is_up(nid)]
-        calls = [self._calls.call(nid, PREFLIGHT, body, PREFLIGHT_S) for nid in others]
-        own = self._handle_preflight(self._me.nid, body)
-        checks = [asyncio.create_task(call) for call in (own, *calls)]
-
-        try:
-            responses = await asyncio.gather(*checks)
-        finally:
-            for check in checks:  # The first failure leaves the other checks running.
-                check.cancel()
-
-        ids = sorted({response.decode() for response in responses})
-        if len(ids) > 1:
-            raise Invalid(
-                f"The members reach {len(ids)} different etcd clusters ({', '.join(ids)}). Use "
-                "endpoints that refer to the same cluster on every node.",
-                field="etcd",
-            )
-        return {**settings, _ETCD_CLUSTER_ID: ids[0]}
-
-    async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        require_disk(self._me)
-        etcd_cluster_id = await self._external_logs.preflight(_decode_settings(body))
-        return etcd_cluster_id.encode()
-
-    async def _until_operational(self, number: int) -> None:
-        """Wait until an epoch has a leader and a majority has stored all earlier entries."""
-
-        def is_operational() -> bool:
-            status = self._engine.member_status
-            return status.epoch.number >= number and status.leader != NO_NODE and status.released
-
-        if not await poll_until(is_operational, ELECTION_S, self._clock):
-            raise Unavailable(
-                f"Epoch {number} is committed but not operational yet. A majority of "
-                f"{names_of(self._engine.member_status.epoch.members)} must be running. Check "
-                "'waypost cluster status'."
-            )
-
-
-def require_disk(me: PeerHello) -> None:
-    """Raise ``Rejected`` if this node has no data directory."""
-    if not me.has_disk:
-        raise Rejected(
-            f"Node {me.name} has no data directory, so it cannot change the members or "
-            "the engine. To add or remove a diskless node, start or stop it."
-        )
-
-
-def names_of(members: dict[int, Peer]) -> str:
-    """List the members' names for a message."""
-    return ", ".join(sorted(repr(peer.name) for peer in members.values()))
-
-
 class Membership:
     """Handles membership requests on one node."""
 
@@ -273,27 +110,19 @@ class Membership:
         self._calls = calls
         self._trusted_nodes = trusted_nodes
         self._status = status
+        self._external_logs = external_logs
         self._clock = clock
-        self._leadership = Leadership(me.nid, engine, peers, clock)
-        self._changes = EpochChanges(
-            me,
-            engine,
-            peers,
-            calls,
-            trusted_nodes=trusted_nodes,
-            leadership=self._leadership,
-            external_logs=external_logs,
-            clock=clock,
-        )
+        self.leadership = Leadership(me.nid, engine, peers, clock)
         self._one_at_a_time = asyncio.Lock()
         """Held during a change, because each change builds on the members of the previous one."""
         calls.serve(CLUSTER, self._handle_cluster_request)
         calls.serve(JOIN, self._handle_join)
+        calls.serve(PREFLIGHT, self._handle_preflight)
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
         """Handle a local client's membership request, forwarding it to the leader if necessary."""
         if request.operation != "status":
-            require_disk(self._me)
+            self._require_disk()
             await poll_until(self._knows_leader, LEADERLESS_S, self._clock)
 
         leader = self._engine.member_status.leader
@@ -315,8 +144,15 @@ class Membership:
     def _knows_leader(self) -> bool:
         return self._engine.member_status.leader != NO_NODE
 
+    def _require_disk(self) -> None:
+        if not self._me.has_disk:
+            raise Rejected(
+                f"Node {self._me.name} has no data directory, so it cannot change the members or "
+                "the engine. To add or remove a diskless node, start or stop it."
+            )
+
     def _require_leadership(self) -> None:
-        if not self._leadership.leads():
+        if not self.leadership.leads():
             raise Unavailable("The leader has just changed. Try again.")
 
     async def _handle_cluster_request(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
@@ -351,7 +187,7 @@ class Membership:
     async def _add(self, hello: PeerHello, engine: str = "") -> None:
         epoch = self._engine.member_status.epoch
         members = {**epoch.members, hello.nid: peer_of(hello)}
-        await self._changes.commit(engine or epoch.engine, members)
+        await self._commit(engine or epoch.engine, members)
 
     async def _remove(self, name: str) -> None:
         """Remove the named member, or revoke the key of the named learner."""
@@ -367,13 +203,13 @@ class Membership:
                 f"Node {epoch.members[nid].name} is the only member and cannot be removed.",
                 field="name",
             )
-        await self._changes.commit(epoch.engine, members)
+        await self._commit(epoch.engine, members)
 
     async def _replace(self, old: int, hello: PeerHello) -> None:
         epoch = self._engine.member_status.epoch
         members = {nid: peer for nid, peer in epoch.members.items() if nid != old}
         members[hello.nid] = peer_of(hello)
-        await self._changes.commit(epoch.engine, members)
+        await self._commit(epoch.engine, members)
 
     async def _switch(self, request: ClusterRequest) -> None:
         epoch = self._engine.member_status.epoch
@@ -384,7 +220,7 @@ class Membership:
             settings = {
                 key: value for key, value in request.settings.items() if key in KNOWN_SETTINGS
             }
-            await self._changes.commit(request.engine, dict(epoch.members), settings)
+            await self._commit(request.engine, dict(epoch.members), settings)
 
     async def _transfer(self, name: str) -> None:
         """Transfer leadership to the named member, or to the best one if ``name`` is empty."""
@@ -397,11 +233,132 @@ class Membership:
             )
 
         to = self._member(name) if name else None
-        await self._leadership.transfer(to, name)
+        await self.leadership.transfer(to, name)
 
-    async def hand_over(self) -> None:
-        """Transfer leadership before a planned shutdown, if this node is the leader."""
-        await self._leadership.hand_over()
+    # Committing a change as the next epoch
+
+    async def _commit(
+        self, engine: str, members: dict[int, Peer], settings: dict[str, str] | None = None
+    ) -> None:
+        """Commit a change of the engine or members, and wait until it has taken effect.
+
+        ``settings`` are the engine's settings. None keeps those of the current epoch.
+        """
+        current = self._engine.member_status.epoch
+        if engine == ALONE and len(members) > 1:
+            engine = CLUSTER_ENGINE
+
+        # Refresh this node's entry in the member list. If the node was started as a single-node
+        # cluster, the existing entry has no address.
+        if self._me.nid in members:
+            members[self._me.nid] = Peer(self._me.name, self._me.address, self._peers.keys.key_hash)
+
+        settings = dict(current.settings) if settings is None else settings
+        if engine == ETCD:
+            settings = await self._preflight(members, settings)
+
+        try:
+            async with asyncio.timeout(CHANGE_S):
+                await self._propose(engine, members, settings, after_epoch=current.number)
+        except TimeoutError:
+            raise TimedOut(
+                f"The membership change was not committed within {CHANGE_S:g} s but may still be "
+                "applied. Check 'waypost cluster status' before retrying."
+            ) from None
+
+        number = current.number + 1
+        log.info(
+            "Starting epoch %d with engine %s and members %s.", number, engine, _names_of(members)
+        )
+        await self._until_operational(number)
+
+    async def _propose(
+        self, engine: str, members: dict[int, Peer], settings: dict[str, str], *, after_epoch: int
+    ) -> None:
+        """Propose the epoch that follows ``after_epoch``, and retry if the refusal is temporary."""
+        me = self._me.nid
+        first_leader = me if me in members else self.leadership.best_of(members)
+        retry_until_ns = self._clock() + int(RELEASE_S * 1e9)
+
+        # Let the previous change take effect first.
+        await poll_until(lambda: self._engine.member_status.released, RELEASE_S, self._clock)
+        # Revoke the keys of the nodes that it removed, because the next epoch will not list them.
+        await self._trusted_nodes.record_nodes()
+
+        while self._engine.member_status.epoch.number == after_epoch:
+            try:
+                await self._engine.change(engine, members, first_leader, settings)
+                return
+            except Unavailable as error:
+                if self._clock() > retry_until_ns or not self._may_retry(error, members):
+                    raise
+            await asyncio.sleep(CHANGE_AGAIN_S)
+
+        # Another change has started a new epoch, so ``members`` is out of date.
+        raise Unavailable("The cluster's members changed in the meantime. Try again.")
+
+    def _may_retry(self, error: Unavailable, members: dict[int, Peer]) -> bool:
+        """Return True if a refused change may only have to wait for members that are running.
+
+        A new leader counts a member only after the member's first sync, so it may refuse a change
+        although a majority is running. That refusal is a plain ``Unavailable``.
+
+        Its subclasses have other causes and are not retried. After a ``TimedOut``, in particular,
+        the change may still be applied.
+        """
+        running = [nid for nid in members if nid == self._me.nid or self._peers.is_up(nid)]
+        has_majority = 2 * len(running) > len(members)
+        return type(error) is Unavailable and self.leadership.leads() and has_majority
+
+    async def _preflight(
+        self, members: dict[int, Peer], settings: dict[str, str]
+    ) -> dict[str, str]:
+        """Verify that each reachable member can use etcd.
+
+        Return ``settings`` extended with the etcd cluster's id.
+        """
+        if not settings.get("endpoints"):
+            raise Invalid("No etcd endpoint was given. Pass --etcd http://host:port.", field="etcd")
+
+        body = msgspec.msgpack.encode(settings)
+        others = [nid for nid in members if nid != self._me.nid and self._peers.is_up(nid)]
+        calls = [self._calls.call(nid, PREFLIGHT, body, PREFLIGHT_S) for nid in others]
+        own = self._handle_preflight(self._me.nid, body)
+        checks = [asyncio.create_task(call) for call in (own, *calls)]
+
+        try:
+            responses = await asyncio.gather(*checks)
+        finally:
+            for check in checks:  # The first failure leaves the other checks running.
+                check.cancel()
+
+        ids = sorted({response.decode() for response in responses})
+        if len(ids) > 1:
+            raise Invalid(
+                f"The members reach {len(ids)} different etcd clusters ({', '.join(ids)}). Use "
+                "endpoints that refer to the same cluster on every node.",
+                field="etcd",
+            )
+        return {**settings, _ETCD_CLUSTER_ID: ids[0]}
+
+    async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        self._require_disk()
+        etcd_cluster_id = await self._external_logs.preflight(_decode_settings(body))
+        return etcd_cluster_id.encode()
+
+    async def _until_operational(self, number: int) -> None:
+        """Wait until an epoch has a leader and a majority has stored all earlier entries."""
+
+        def is_operational() -> bool:
+            status = self._engine.member_status
+            return status.epoch.number >= number and status.leader != NO_NODE and status.released
+
+        if not await poll_until(is_operational, ELECTION_S, self._clock):
+            raise Unavailable(
+                f"Epoch {number} is committed but not operational yet. A majority of "
+                f"{_names_of(self._engine.member_status.epoch.members)} must be running. Check "
+                "'waypost cluster status'."
+            )
 
     # Addresses
 
@@ -435,7 +392,7 @@ class Membership:
                 moved[hello.nid] = msgspec.structs.replace(stored, address=hello.address)
 
         if moved:
-            await self._changes.commit(status.epoch.engine, members | moved)
+            await self._commit(status.epoch.engine, members | moved)
             for peer in moved.values():
                 log.info("Stored the new address %s of node %s.", peer.address, peer.name)
 
@@ -448,7 +405,7 @@ class Membership:
             if peer.name == name:
                 return nid
         raise Invalid(
-            f"Node {name!r} is not a member. The members are {names_of(epoch.members)}.",
+            f"Node {name!r} is not a member. The members are {_names_of(epoch.members)}.",
             field="name",
         )
 
@@ -522,3 +479,8 @@ class Membership:
 
     def _is_away(self, nid: int) -> bool:
         return nid != self._me.nid and self._clock() - self._peers.last_contact_ns(nid) > AWAY_NS
+
+
+def _names_of(members: dict[int, Peer]) -> str:
+    """List the members' names for a message."""
+    return ", ".join(sorted(repr(peer.name) for peer in members.values()))

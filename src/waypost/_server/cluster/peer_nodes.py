@@ -178,7 +178,7 @@ class Cluster:
     async def hand_over(self) -> None:
         """Transfer leadership to another node if this node is the leader."""
         self._has_handed_over = True
-        await self.membership.hand_over()
+        await self.membership.leadership.hand_over()
 
     def name_of(self, nid: int) -> str:
         """Return the name of a node for use in messages, or its id if no name is known."""

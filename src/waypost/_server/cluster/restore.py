@@ -66,7 +66,7 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def restore(
-    source: Path,
+    snapshot: Path,
     data_dir: Path,
     *,
     name: str,
@@ -77,7 +77,7 @@ def restore(
     """Create a data directory from a snapshot file.
 
     Args:
-        source: The snapshot file.
+        snapshot: The snapshot file.
         data_dir: The directory to create. It must be empty if it exists.
         name: The name of the new node.
         secret: The cluster secret. If it is empty, a secured registry gets a new secret.
@@ -94,11 +94,11 @@ def restore(
         CorruptData: The snapshot file is damaged.
     """
     validate_member_name(name)
-    _validate_paths(source, data_dir)
+    _validate_paths(snapshot, data_dir)
 
-    disk = ReadOnlyDisk(source.parent)
-    source_info = read_snapshot_info(disk, source.name)
-    catalog = load(chunks_of(disk, source.name))
+    disk = ReadOnlyDisk(snapshot.parent)
+    saved_info = read_snapshot_info(disk, snapshot.name)
+    catalog = load(chunks_of(disk, snapshot.name))
     _adopt_sessions(catalog, name)
     updated_applications = _update_applications(catalog, newer_records)
 
@@ -120,7 +120,7 @@ def restore(
     create_directory(staging.parent, 0o777)
 
     cluster = secrets.token_hex(8)
-    renumber(catalog, unused_revision(source_info.snap.index, time.time()))
+    renumber(catalog, unused_revision(saved_info.snap.index, time.time()))
     snap = SnapshotMeta(catalog.revision, NO_BALLOT, KIND_BATCH, chain=0)
     _fill(staging, catalog, snap, cluster, name)
 
@@ -139,7 +139,7 @@ def restore(
         data_dir=str(data_dir),
         name=name,
         cluster=cluster,
-        from_cluster=f"{source_info.cluster:016x}",
+        from_cluster=f"{saved_info.cluster:016x}",
         contents=contents_of(catalog),
         identities=sorted(set(identities.by_token_hash.values())),
         has_new_secret=has_new_secret,
@@ -149,7 +149,7 @@ def restore(
     )
 
 
-def _validate_paths(source: Path, data_dir: Path) -> None:
+def _validate_paths(snapshot: Path, data_dir: Path) -> None:
     if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
         raise Invalid(
             f"The data directory {data_dir} is not empty. Choose a new directory so that no data "
@@ -163,9 +163,9 @@ def _validate_paths(source: Path, data_dir: Path) -> None:
             f"Restore to {data_dir / 'data'}, and start the node with that --data-dir.",
             field="data directory",
         )
-    if not source.is_file():
+    if not snapshot.is_file():
         raise Invalid(
-            f"The file {source} does not exist. Pass a file created by 'waypost snapshot save'.",
+            f"The file {snapshot} does not exist. Pass a file created by 'waypost snapshot save'.",
             field="file",
         )
 

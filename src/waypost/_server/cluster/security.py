@@ -65,158 +65,6 @@ The interval is short so that a removed node loses access quickly.
 """
 
 
-class SecretStaging:
-    """Sends ``STAGE`` requests to the peers, and answers theirs."""
-
-    def __init__(self, node: Node, engine: MemberEngine, peers: Peers, calls: PeerCalls) -> None:
-        self._node = node
-        self._secrets = node.keys
-        self._engine = engine
-        self._peers = peers
-        self._calls = calls
-        calls.serve(STAGE, self._handle_stage)
-
-    async def stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
-        """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
-        await self._secrets.stage(secret)
-        for nid, name in nodes.items():
-            await self._call_stage(nid, name, [secret.fingerprint, secret.text])
-
-    async def peer_has_secret(self, nid: int, name: str, secret: ClusterSecret) -> bool:
-        """Ask a peer whether it uses or has staged a secret. Only the fingerprint is sent."""
-        no_text = ""
-        return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
-
-    async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
-        """Call ``_handle_stage`` on a peer, and raise ``Rejected`` if the peer is unavailable."""
-        try:
-            return await self._calls.call(nid, STAGE, encode(request))
-        except Unavailable as error:
-            raise Rejected(
-                f"Node {name} cannot receive the secret. {error.message} Every member must be up "
-                "and run this version. Remove a lost member, or exclude it from the rotation "
-                "with --without."
-            ) from None
-
-    async def _handle_stage(self, src: int, body: bytes) -> bytes:
-        """Stage the secret that a peer sends, if any, and report whether this node has it.
-
-        The request is ``[fingerprint, text]``. An empty text only asks about the fingerprint.
-        """
-        fingerprint, text = _decode_texts(body)
-        # Catch up with the log before staging the secret. Applying an earlier secret change
-        # discards all staged secrets, so the new secret would otherwise be lost.
-        await self._node.barrier()
-
-        if text:
-            # Only an authenticated member may stage a secret, because staging is enough to take
-            # over this node: if a peer connects with a staged secret, ``Peers.accept`` assumes
-            # that the log has activated it, and switches to it without waiting for the entry.
-            # In a cluster that has no secret yet, a peer without one counts as verified.
-            is_member = src in self._engine.member_status.epoch.members
-            if not is_member or not self._peers.is_verified(src):
-                raise Rejected("Only a member that has the current secret may propose a new one.")
-            await self._secrets.stage(ClusterSecret(text))
-
-        present_and_staged = self._secrets.trusted
-        has_secret = any(secret.fingerprint == fingerprint for secret in present_and_staged)
-        return b"yes" if has_secret else b""
-
-
-class TrustedNodes:
-    """Keeps the node keys in the log consistent with the cluster's members and learners."""
-
-    def __init__(
-        self, node: Node, engine: MemberEngine, peers: Peers, principal: Principal
-    ) -> None:
-        """Create the recorder, which writes to the log as ``principal``."""
-        self._node = node
-        self._engine = engine
-        self._peers = peers
-        self._principal = principal
-
-    async def record_nodes(self) -> None:
-        """Write the keys of new nodes to the log, and revoke the keys of removed nodes.
-
-        This method must run before every membership change. An epoch lists only the nodes that the
-        most recent change removed, so after another change, their keys could no longer be found.
-        """
-        commands = self.unrecorded_changes()
-        if commands:
-            await commit_all(self._node, self._principal, commands)
-
-    async def dismiss_learner(self, name: str) -> bool:
-        """Revoke the keys of the learners with this name. Return False if there are none."""
-        await self.record_nodes()
-        epoch = self._engine.member_status.epoch
-        commands: list[Command] = [
-            DismissNode(key, name, epoch.number)
-            for key, admitted in self._node.catalog.trust.admitted.items()
-            if admitted.name == name and admitted.nid not in epoch.members
-        ]
-
-        if commands:
-            await commit_all(self._node, self._principal, commands)
-        return bool(commands)
-
-    def unrecorded_changes(self) -> list[Command]:
-        """Return the commands that admit the new nodes and dismiss the removed members."""
-        status = self._engine.member_status
-        commands = self._admissions(status.epoch)
-        # Revoke the keys of removed members only after a majority of the new members has stored the
-        # old log entries. Until then, the new members may need to fetch those entries from the
-        # removed members.
-        if status.released:
-            commands += self._dismissals(status.epoch)
-        return commands
-
-    def _admissions(self, epoch: Epoch) -> list[Command]:
-        """Return a command for each member or connected node whose key the log does not have."""
-        trust = self._node.catalog.trust
-        me = self._peers.me
-
-        admissions = {
-            nid: AdmitNode(peer.key, peer.name, nid) for nid, peer in epoch.members.items()
-        }
-        # A diskless node has a new key after every start, and publishes that key in etcd instead.
-        for hello in self._peers.present:
-            if hello.has_disk:
-                admissions[hello.nid] = AdmitNode(hello.key, hello.name, hello.nid)
-        if me.has_disk:
-            admissions[me.nid] = AdmitNode(self._node.keys.key_hash, me.name, me.nid)
-
-        # An invite admits a key before the node has an id. That key is recorded again with the id.
-        recorded = [key for key, admitted in trust.admitted.items() if admitted.nid]
-        known = {b"", *trust.dismissed, *recorded}  # A node without a key has nothing to record.
-        return [command for command in admissions.values() if command.node_key not in known]
-
-    def _dismissals(self, epoch: Epoch) -> list[Command]:
-        """Return a command for each member that ``epoch`` has removed and whose key is valid."""
-        trust = self._node.catalog.trust
-        previous_members = epoch.sources
-
-        commands: list[Command] = []
-        for nid in previous_members.keys() - epoch.members.keys():
-            key = trust.key_of(nid, previous_members)
-            if key and key not in trust.dismissed:
-                commands.append(DismissNode(key, previous_members[nid].name, epoch.number))
-        return commands
-
-    def admitted_by(self, nid: int) -> str:
-        """Return how a node was admitted: "invite", "secret", or "" if unknown."""
-        for admitted in self._node.catalog.trust.admitted.values():
-            if admitted.nid == nid:
-                return "invite" if admitted.is_invited else "secret"
-        return ""
-
-
-async def commit_all(node: Node, principal: Principal, commands: list[Command]) -> None:
-    """Write commands to the log, and raise the error of the first one that is refused."""
-    done = await write_for(node, principal, commands, is_repeated=True)
-    for outcome in done.outcomes:
-        unwrap(outcome)
-
-
 class ClusterSecurity:
     """Manages the cluster secret on one node."""
 
@@ -225,10 +73,11 @@ class ClusterSecurity:
         self._secrets = node.keys
         self._engine = engine
         self._peers = peers
+        self._calls = calls
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
         """The principal of the writes that this node makes without a client's request."""
         self.trusted_nodes = TrustedNodes(node, engine, peers, self._itself)
-        self._staging = SecretStaging(node, engine, peers, calls)
+        calls.serve(STAGE, self._handle_stage)
 
         # This callback switches the secret, so it must run before the API callbacks that read it.
         node.on_new_access.insert(0, self._apply_security_state)
@@ -260,7 +109,7 @@ class ClusterSecurity:
 
         peers_without_secret = dict[int, str]()
         for nid, name in (self._other_members() | self._learners()).items():
-            if not await self._staging.peer_has_secret(nid, name, secret):
+            if not await self._peer_has_secret(nid, name, secret):
                 peers_without_secret[nid] = name
 
         if peers_without_secret and (existing_secret or not may_send):
@@ -270,7 +119,7 @@ class ClusterSecurity:
                 "with --secret-file, then try again."
             )
 
-        await self._staging.stage(secret, peers_without_secret)
+        await self._stage(secret, peers_without_secret)
         await self._commit_secret(Secure(secret.fingerprint))
         return list(peers_without_secret.values())
 
@@ -303,7 +152,7 @@ class ClusterSecurity:
         recipients = self._recipients(without, learners)
         # A rotation revokes the nodes that it leaves out, so the log must know every node's key.
         await self.trusted_nodes.record_nodes()
-        await self._staging.stage(secret, recipients)
+        await self._stage(secret, recipients)
 
         if self._engine.member_status.epoch.number != epoch.number:
             raise Rejected(
@@ -379,7 +228,7 @@ class ClusterSecurity:
         operator.changes_of_secret += 1
 
         try:
-            await commit_all(self._node, principal, [command])
+            await _commit_all(self._node, principal, [command])
             await self._secrets.flush()  # The operator may read the new secret from its file.
         finally:
             operator.changes_of_secret -= 1
@@ -397,6 +246,54 @@ class ClusterSecurity:
     def _learners(self) -> dict[int, str]:
         members = self._engine.members
         return {hello.nid: hello.name for hello in self._peers.present if hello.nid not in members}
+
+    # Staging a secret
+
+    async def _stage(self, secret: ClusterSecret, nodes: dict[int, str]) -> None:
+        """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
+        await self._secrets.stage(secret)
+        for nid, name in nodes.items():
+            await self._call_stage(nid, name, [secret.fingerprint, secret.text])
+
+    async def _peer_has_secret(self, nid: int, name: str, secret: ClusterSecret) -> bool:
+        """Ask a peer whether it uses or has staged a secret. Only the fingerprint is sent."""
+        no_text = ""
+        return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
+
+    async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
+        """Call ``_handle_stage`` on a peer, and raise ``Rejected`` if the peer is unavailable."""
+        try:
+            return await self._calls.call(nid, STAGE, encode(request))
+        except Unavailable as error:
+            raise Rejected(
+                f"Node {name} cannot receive the secret. {error.message} Every member must be up "
+                "and run this version. Remove a lost member, or exclude it from the rotation "
+                "with --without."
+            ) from None
+
+    async def _handle_stage(self, src: int, body: bytes) -> bytes:
+        """Stage the secret that a peer sends, if any, and report whether this node has it.
+
+        The request is ``[fingerprint, text]``. An empty text only asks about the fingerprint.
+        """
+        fingerprint, text = _decode_texts(body)
+        # Catch up with the log before staging the secret. Applying an earlier secret change
+        # discards all staged secrets, so the new secret would otherwise be lost.
+        await self._node.barrier()
+
+        if text:
+            # Only an authenticated member may stage a secret, because staging is enough to take
+            # over this node: if a peer connects with a staged secret, ``Peers.accept`` assumes
+            # that the log has activated it, and switches to it without waiting for the entry.
+            # In a cluster that has no secret yet, a peer without one counts as verified.
+            is_member = src in self._engine.member_status.epoch.members
+            if not is_member or not self._peers.is_verified(src):
+                raise Rejected("Only a member that has the current secret may propose a new one.")
+            await self._secrets.stage(ClusterSecret(text))
+
+        present_and_staged = self._secrets.trusted
+        has_secret = any(secret.fingerprint == fingerprint for secret in present_and_staged)
+        return b"yes" if has_secret else b""
 
     # Giving the secret to an invited node
 
@@ -425,7 +322,7 @@ class ClusterSecurity:
 
         principal = OperatorPrincipal(node.writes, protocol="invite")
         principal.address = address
-        await commit_all(self._node, principal, [command])
+        await _commit_all(self._node, principal, [command])
 
         present = self._secrets.present
         previous = self._secrets.previous
@@ -464,3 +361,97 @@ class ClusterSecurity:
             await self._node.barrier()
             await self._secrets.set_optional(self._node.catalog.trust.is_reopened)
             self._apply_security_state()
+
+
+class TrustedNodes:
+    """Keeps the node keys in the log consistent with the cluster's members and learners."""
+
+    def __init__(
+        self, node: Node, engine: MemberEngine, peers: Peers, principal: Principal
+    ) -> None:
+        """Create the recorder, which writes to the log as ``principal``."""
+        self._node = node
+        self._engine = engine
+        self._peers = peers
+        self._principal = principal
+
+    async def record_nodes(self) -> None:
+        """Write the keys of new nodes to the log, and revoke the keys of removed nodes.
+
+        This method must run before every membership change. An epoch lists only the nodes that the
+        most recent change removed, so after another change, their keys could no longer be found.
+        """
+        commands = self.unrecorded_changes()
+        if commands:
+            await _commit_all(self._node, self._principal, commands)
+
+    async def dismiss_learner(self, name: str) -> bool:
+        """Revoke the keys of the learners with this name. Return False if there are none."""
+        await self.record_nodes()
+        epoch = self._engine.member_status.epoch
+        commands: list[Command] = [
+            DismissNode(key, name, epoch.number)
+            for key, admitted in self._node.catalog.trust.admitted.items()
+            if admitted.name == name and admitted.nid not in epoch.members
+        ]
+
+        if commands:
+            await _commit_all(self._node, self._principal, commands)
+        return bool(commands)
+
+    def unrecorded_changes(self) -> list[Command]:
+        """Return the commands that admit the new nodes and dismiss the removed members."""
+        status = self._engine.member_status
+        commands = self._admissions(status.epoch)
+        # Revoke the keys of removed members only after a majority of the new members has stored the
+        # old log entries. Until then, the new members may need to fetch those entries from the
+        # removed members.
+        if status.released:
+            commands += self._dismissals(status.epoch)
+        return commands
+
+    def _admissions(self, epoch: Epoch) -> list[Command]:
+        """Return a command for each member or connected node whose key the log does not have."""
+        trust = self._node.catalog.trust
+        me = self._peers.me
+
+        admissions = {
+            nid: AdmitNode(peer.key, peer.name, nid) for nid, peer in epoch.members.items()
+        }
+        # A diskless node has a new key after every start, and publishes that key in etcd instead.
+        for hello in self._peers.present:
+            if hello.has_disk:
+                admissions[hello.nid] = AdmitNode(hello.key, hello.name, hello.nid)
+        if me.has_disk:
+            admissions[me.nid] = AdmitNode(self._node.keys.key_hash, me.name, me.nid)
+
+        # An invite admits a key before the node has an id. That key is recorded again with the id.
+        recorded = [key for key, admitted in trust.admitted.items() if admitted.nid]
+        known = {b"", *trust.dismissed, *recorded}  # A node without a key has nothing to record.
+        return [command for command in admissions.values() if command.node_key not in known]
+
+    def _dismissals(self, epoch: Epoch) -> list[Command]:
+        """Return a command for each member that ``epoch`` has removed and whose key is valid."""
+        trust = self._node.catalog.trust
+        previous_members = epoch.sources
+
+        commands: list[Command] = []
+        for nid in previous_members.keys() - epoch.members.keys():
+            key = trust.key_of(nid, previous_members)
+            if key and key not in trust.dismissed:
+                commands.append(DismissNode(key, previous_members[nid].name, epoch.number))
+        return commands
+
+    def admitted_by(self, nid: int) -> str:
+        """Return how a node was admitted: "invite", "secret", or "" if unknown."""
+        for admitted in self._node.catalog.trust.admitted.values():
+            if admitted.nid == nid:
+                return "invite" if admitted.is_invited else "secret"
+        return ""
+
+
+async def _commit_all(node: Node, principal: Principal, commands: list[Command]) -> None:
+    """Write commands to the log, and raise the error of the first one that is refused."""
+    done = await write_for(node, principal, commands, is_repeated=True)
+    for outcome in done.outcomes:
+        unwrap(outcome)

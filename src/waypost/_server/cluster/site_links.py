@@ -118,7 +118,7 @@ class StepQueue:
                 continue
             try:
                 await step()
-            except Exception as error:  # noqa: BLE001 - the owner handles every failure
+            except Exception as error:  # noqa: BLE001 - ``on_error`` handles every failure
                 self._on_error(error)
 
 
@@ -424,7 +424,7 @@ class SiteLinks:
             for link in self._links
             if link.site is not site
         }
-        owner = "this site" if cluster == self._own_cluster else taken.get(cluster)
-        if not owner:
+        other_site = "this site" if cluster == self._own_cluster else taken.get(cluster)
+        if not other_site:
             return ""
-        return f"The address of site {site.name} points to {owner}. Correct the --site option."
+        return f"The address of site {site.name} points to {other_site}. Correct the --site option."

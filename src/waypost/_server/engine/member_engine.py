@@ -317,11 +317,7 @@ class MemberEngine:
         self, engine: str, members: dict[int, Peer], first_leader: int, settings: dict[str, str]
     ) -> None:
         """Start a new epoch with this configuration, and wait until the change is committed."""
-        with self.runner.epoch_changes.pending() as (request_id, committed):
-            self.runner.feed(
-                self._member.change, engine, members, first_leader, settings, request_id
-            )
-            await committed
+        await self.runner.change(engine, members, first_leader, settings)
 
     async def require_private_log(self) -> None:
         """Raise ``Invalid`` if unauthenticated clients can write to the external log."""

@@ -26,11 +26,11 @@ log* is stored in etcd. It has no leader, because every node appends to it direc
 
 import asyncio
 import logging
-from collections.abc import Callable, Generator, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
 from typing import Concatenate, Final, ParamSpec
 
 from waypost._consensus.core.contract import Done, SnapshotMeta, Write
+from waypost._consensus.core.epoch import Peer
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
@@ -104,72 +104,6 @@ class EngineHealth:
         return refusal(self.failure, is_writable=may_retry, is_in_doubt=is_in_doubt)
 
 
-class EpochChanges:
-    """The pending epoch changes of a node."""
-
-    def __init__(self, health: EngineHealth) -> None:
-        self._health = health
-        self._results: dict[int, asyncio.Future[None]] = {}
-        """The future of each pending change, by request id."""
-        self._last_request_id = -1
-        """Counts down, because the driver recognizes an epoch change by its negative id."""
-
-    @contextmanager
-    def pending(self) -> Generator[tuple[int, asyncio.Future[None]]]:
-        """Yield the request id for a new change, and the future that receives its result."""
-        self._last_request_id -= 1
-        request_id = self._last_request_id
-        result: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._results[request_id] = result
-        try:
-            yield request_id, result
-        finally:
-            self._results.pop(request_id, None)
-
-    def complete(self, done: Done) -> None:
-        """Resolve the future of a change, unless its caller has stopped waiting."""
-        result = self._results.get(done.request_id)
-        if result is None or result.done():
-            return
-
-        if done.what == "committed":
-            result.set_result(None)
-        else:
-            result.set_exception(self._health.refusal(is_in_doubt=done.what == "unknown"))
-
-    def reject_all(self) -> None:
-        """Fail all pending changes, because the node is shutting down."""
-        for result in self._results.values():
-            if not result.done():
-                result.set_exception(Unavailable("This node is shutting down. Try another node."))
-
-
-def log_status_change(before: MemberStatus, now: MemberStatus, *, is_external: bool) -> None:
-    """Log the start or end of a recovery, and a change of leader, epoch or role."""
-    was_recovering = before.role == "recovering"
-    is_recovering = now.role == "recovering"
-    if is_recovering and not was_recovering:
-        log.error("%s", RECOVERING)
-    elif was_recovering and not is_recovering:
-        log.warning("This node has recovered its lost data from the other members.")
-
-    epoch = now.epoch
-    if before.leader != now.leader or before.epoch.number != epoch.number:
-        write = log.info
-        summary = "all nodes write directly" if is_external else _describe_leader(now)
-    elif before.role != now.role:
-        write = log.debug
-        summary = f"this node's role is {now.role}"
-    else:
-        return
-    write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)
-
-
-def _describe_leader(status: MemberStatus) -> str:
-    leader = status.epoch.members.get(status.leader)
-    return f"the leader is {leader.name}" if leader else "there is no leader"
-
-
 class MemberRunner:
     """Passes events to a consensus member, and performs the I/O that the member requests.
 
@@ -218,7 +152,10 @@ class MemberRunner:
 
         self.driver = Driver(member, self, sink, applied=applied, pump=self._after_steps)
         self.health = EngineHealth()
-        self.epoch_changes = EpochChanges(self.health)
+        self._changes: dict[int, asyncio.Future[None]] = {}
+        """The result of each pending epoch change, by request id."""
+        self._last_change_id = -1
+        """Counts down, because the driver recognizes an epoch change by its negative id."""
         self.writes_under_way = 0
         """The number of submitted disk writes that are not durable yet."""
         self.is_stopping = False
@@ -276,6 +213,21 @@ class MemberRunner:
         """Call ``feed``, but drop the event if the node is stopping."""
         if not self.is_stopping:
             self.feed(method, *args, **options)
+
+    async def change(
+        self, engine: str, members: dict[int, Peer], first_leader: int, settings: dict[str, str]
+    ) -> None:
+        """Propose the next epoch, and wait until the change is committed."""
+        self._last_change_id -= 1
+        request_id = self._last_change_id
+        result: asyncio.Future[None] = self._loop.create_future()
+        self._changes[request_id] = result
+
+        try:
+            self.feed(self._member.change, engine, members, first_leader, settings, request_id)
+            await result
+        finally:
+            del self._changes[request_id]
 
     def _tick(self) -> None:
         self.feed_unless_stopping(self._member.tick)
@@ -371,7 +323,7 @@ class MemberRunner:
         self._trace.moved(status)
 
         # The driver still has the previous status.
-        log_status_change(self.driver.status, status, is_external=self.external is not None)
+        _log_status_change(self.driver.status, status, is_external=self.external is not None)
 
         self._on_status(status)
 
@@ -416,8 +368,15 @@ class MemberRunner:
     # The driver's Environment interface: results and failures
 
     def change_completed(self, done: Done) -> None:
-        """Pass the result of an epoch change to the caller that has requested it."""
-        self.epoch_changes.complete(done)
+        """Pass on the result of an epoch change, unless its caller has stopped waiting."""
+        result = self._changes.get(done.request_id)
+        if result is None or result.done():
+            return
+
+        if done.what == "committed":
+            result.set_result(None)
+        else:
+            result.set_exception(self.health.refusal(is_in_doubt=done.what == "unknown"))
 
     def not_committed(self, done: Done) -> None:
         """Report to the node that a batch was rejected or has an unknown outcome."""
@@ -473,9 +432,37 @@ class MemberRunner:
         if self._loading is not None:
             await cancel_all([self._loading])
 
-        self.epoch_changes.reject_all()
+        for result in self._changes.values():
+            if not result.done():
+                result.set_exception(Unavailable("This node is shutting down. Try another node."))
 
         if self.disk is not None:
             await self.disk.stop()
         if self._storage is not None:
             self._storage.close()
+
+
+def _log_status_change(before: MemberStatus, now: MemberStatus, *, is_external: bool) -> None:
+    """Log the start or end of a recovery, and a change of leader, epoch or role."""
+    was_recovering = before.role == "recovering"
+    is_recovering = now.role == "recovering"
+    if is_recovering and not was_recovering:
+        log.error("%s", RECOVERING)
+    elif was_recovering and not is_recovering:
+        log.warning("This node has recovered its lost data from the other members.")
+
+    epoch = now.epoch
+    if before.leader != now.leader or before.epoch.number != epoch.number:
+        write = log.info
+        summary = "all nodes write directly" if is_external else _describe_leader(now)
+    elif before.role != now.role:
+        write = log.debug
+        summary = f"this node's role is {now.role}"
+    else:
+        return
+    write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)
+
+
+def _describe_leader(status: MemberStatus) -> str:
+    leader = status.epoch.members.get(status.leader)
+    return f"the leader is {leader.name}" if leader else "there is no leader"

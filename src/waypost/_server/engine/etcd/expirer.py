@@ -176,13 +176,13 @@ class Expirer:
         """The reason why this node's latest snapshot failed, or "" if it succeeded."""
         self._retry_at_ns = 0
 
-        owners = NodeSessions(
-            self._owner_names, self._sessions_of, self._count_of, self._last_contact_ns
+        sessions = NodeSessions(
+            self._node_names, self._sessions_of, self._count_of, self._last_contact_ns
         )
         self._due: list[Command] = []
         """The expirations that ``_lost_nodes`` has produced, until they are proposed."""
         self._lost_nodes = LostNodes(
-            node.name, owners, self._due.append, node.liveness.build_report
+            node.name, sessions, self._due.append, node.liveness.build_report
         )
 
     async def run(self) -> None:
@@ -231,7 +231,7 @@ class Expirer:
     def _count_of(self, name: str) -> int:
         return self._node.catalog.sessions.count_of_node(name)
 
-    def _owner_names(self) -> set[str]:
+    def _node_names(self) -> set[str]:
         return {session.node for session in self._node.catalog.sessions}
 
     def _last_contact_ns(self, name: str) -> int:
