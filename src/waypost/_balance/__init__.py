@@ -1,16 +1,23 @@
 """Client-side load balancing, which picks an instance for each call and learns from the outcome.
 
-``ServicePool`` is the entry point. It tracks each instance as a ``TrackedEndpoint``, and combines a
-policy with latency estimates (``latency``), outlier ejection (``outliers``), rejection rates
-(``overload``) and traffic shares (``shares``). A routing rule divides the instances by version
-(``routing``). The default policy calls only a ``working_set``. ``retries`` decides how a call
-continues after a failure, within the ``budget``. ``load_weights`` runs in the registry.
-``waypost.balance`` is the public part.
+A *pool* (``ServicePool``) balances one service for one consumer. It tracks each instance as an
+*endpoint*: the record, with this consumer's statistics about it. A *policy* chooses among
+endpoints. An *outlier* is an instance that fails more often or responds more slowly than its peers,
+and an *ejection* takes it out of use until a set time. An endpoint's *share* is the fraction of its
+normal traffic that it gets, which an ejection, overload, slow start or another zone reduces. A
+*digest* is the hash of a call's affinity key, or None if the call has no key.
 
-The pool has four helpers: ``membership`` selects the instances that may get calls,
-``outlier_detector`` decides on ejections, ``postponement`` limits the changes that a large pool
-applies late, and ``explainer`` describes a pick. ``rollout_trust`` decides whether a failing canary
-is left to its rollout. ``affinity`` and ``caller_affinity`` keep related calls on one instance.
+The three steps of a pool are all in ``pool``:
+
+1. ``replace`` takes the service's records, and selects the endpoints that may get calls
+   (``membership``). ``routing`` puts each version into a ``group``, and ``shares`` sets the shares.
+2. ``pick`` chooses a version, and then asks the policy of its group. The default policy is in
+   ``least_response_time``, and the others are in ``policy``. A call with a key uses ``affinity``.
+3. ``learn`` takes the outcome. It updates the ``latency`` estimate, and ``outlier_detector``
+   decides on an ejection, by the rules in ``outliers`` and ``overload``.
+
+``retries`` decides how a call continues after a failure, within the ``budget``. ``load_weights``
+runs in the registry. ``waypost.balance`` is the public part.
 
 The package performs no I/O. Its clock and random numbers are injected, so simulations run the same
 code.

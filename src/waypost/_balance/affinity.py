@@ -8,15 +8,12 @@ because that would break a session.
 The name is the ``lasting_name``, which survives a restart. An old and a new process at one address
 share their name, and therefore their keys, so their overlap moves no key to another address.
 
+With the call setting ``key = "caller"``, a process uses one ``CallerKey`` for all of its calls. The
+first pick hashes that key like any other. The pool then keeps the instance, even if the hash would
+prefer one that arrives later, until it becomes unusable or is ejected.
+
 Sources: Thaler and Ravishankar, Using Name-Based Mappings to Increase Hit Rates (IEEE/ACM ToN 6,
 1998). Schindelhauer and Schomaker, Weighted Distributed Hash Tables (SPAA 2005).
-
-Keeps all calls of one process on one instance, for the call setting ``key = "caller"``.
-
-The process uses a single affinity key, a ``CallerKey``, for all of its calls. The first pick hashes
-that key like any other (see ``affinity``). The pool then remembers the instance, and keeps using it
-even if the hash would prefer an instance that arrives later. The process moves to another instance
-if its own becomes unusable or is ejected, which means taken out of use because it keeps failing.
 """
 
 from collections.abc import Iterator, Sequence

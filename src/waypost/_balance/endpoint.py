@@ -3,8 +3,8 @@
 An endpoint exists for as long as its instance is registered with the same incarnation. Its
 statistics survive changes of health, weight and address, but not a takeover by a new process.
 
-Endpoints are compared by identity. Only the pool that created an endpoint, and the owner of that
-pool, may modify it.
+Endpoints are compared by identity. Only the pool that created an endpoint, and the code that holds
+that pool, may modify it.
 """
 
 from math import inf
@@ -54,7 +54,6 @@ class TrackedEndpoint:
 
         # The calls to the instance (``pool``).
         self.record = record
-        """The latest record from the registry."""
         self.in_flight = 0
         """The number of calls that have started but not ended."""
         self.last_call_succeeded = True
@@ -111,7 +110,6 @@ class TrackedEndpoint:
 
     @property
     def instance(self) -> Instance:
-        """The instance as registered by its provider, including its host and port."""
         return self.record.instance
 
     @property

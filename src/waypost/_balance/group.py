@@ -3,15 +3,12 @@
 A pool without a routing rule has one group. With a rule, each version is a group of its own, so the
 panic threshold, overload, slow start and zones never move calls from one version to another.
 
-An instance that fails or is slow gets an *ejection*, which lasts until a set time. Two tests tell
-whether an instance is ejected:
+Two tests tell whether an instance is ejected:
 
 - First attempts do not read the clock, and use the flag ``endpoint.is_ejected``. ``update_shares``
   sets the flag for at most half of the instances, so that the others keep receiving calls.
-- ``_has_ejection_at`` compares that time with the time of a retry, and so also finds the ejected
-  instances without the flag.
-
-A ``digest`` is the hash of a call's affinity key (see ``affinity``).
+- ``_has_ejection_at`` compares the end of the ejection with the time of a retry, and so also finds
+  the ejected instances without the flag.
 """
 
 from collections.abc import Container, Sequence

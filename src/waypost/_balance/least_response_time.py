@@ -2,8 +2,7 @@
 
 A pick has three steps:
 
-1. Sample two instances from the *working set*. That is the subset of the instances which this
-   consumer currently calls, so that it can reuse their connections (see ``working_set``).
+1. Sample two instances from the working set (see ``working_set``).
 2. Keep the instance that is expected to respond sooner. The comparison uses the number of calls in
    flight, and the ``cost``, which measures the recent response time (see ``latency``).
 3. If that instance is busy, look for a less busy one outside the working set.
@@ -37,8 +36,6 @@ below this number, although they leave fast calls unreported for 30 ms at a time
 
 
 class LeastResponseTime:
-    """A policy that samples two random instances and picks the one expected to respond sooner."""
-
     __slots__ = ("_overflow", "_random", "_tickets", "_working_set", "compared")
 
     def __init__(self, random: Rng) -> None:
@@ -56,7 +53,6 @@ class LeastResponseTime:
         """The two endpoints that the latest pick compared."""
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
-        """Set the endpoints to pick from."""
         self._working_set.replace(endpoints)
         self.weigh()
 
@@ -99,7 +95,6 @@ class LeastResponseTime:
             self.weigh()
 
     def pick(self) -> TrackedEndpoint:
-        """Pick the instance for a new call."""
         working_set = self._working_set
         working_set.calls += 1
         best = self._better_of_two(self._tickets)

@@ -1,23 +1,11 @@
 """Turns a service's records into the endpoints of a pool, and selects those that may get calls.
 
-An *endpoint* is an instance together with this consumer's statistics about it. There are three
-sets of endpoints, each of which is a part of the one before:
+There are three sets of endpoints, each of which is a part of the one before:
 
 1. The *known* endpoints are those of all registered instances.
 2. The *expected* ones are meant to get calls, whether or not they are healthy.
-3. The *usable* ones may get calls now.
-
-An instance is *suspect* if it has lost contact with the registry. It may still work, so it is
-usable if no healthy instance can replace it.
-
-Limits the changes that a large pool may postpone.
-
-Rebuilding a large pool for every instance that arrives or leaves is expensive, so the pool applies
-several such changes together. Until then, its shares are based on the old instances. That is
-harmless as long as only a small part of each kind of instance has changed.
-
-For example, a pool with 80 instances of one version in the consumer's zone may postpone 10 arrivals
-and departures of such instances. The eleventh needs a rebuild, which also renews the budget.
+3. The *usable* ones may get calls now. A suspect instance may still work, so it is usable if no
+   healthy instance can replace it.
 """
 
 from collections import Counter
@@ -44,7 +32,13 @@ _Known = Mapping[InstanceId, TrackedEndpoint]
 
 
 class PostponementBudget:
-    """The number of arrivals and departures that a pool may still postpone, by kind of instance."""
+    """The number of arrivals and departures that a pool may still postpone, by kind of instance.
+
+    Rebuilding a large pool for each such change is expensive, so the pool applies several together.
+    Until then, its shares are based on the old instances. That is harmless as long as only a small
+    part of each kind has changed. For example, a pool with 80 instances of one version in the
+    consumer's zone may postpone 10 such changes. The eleventh needs a rebuild, and a new budget.
+    """
 
     def __init__(self, own_zone: str) -> None:
         self._own_zone = own_zone
@@ -113,7 +107,6 @@ def endpoint_for(known: _Known, record: Record) -> TrackedEndpoint:
 
 
 def expected_among(known: _Known) -> list[TrackedEndpoint]:
-    """Return the endpoints that are meant to get calls, whether or not they are healthy."""
     return [endpoint for endpoint in known.values() if _should_serve(endpoint.record)]
 
 

@@ -1,8 +1,8 @@
 """Decides from the outcome of each call whether a pool should eject the instance.
 
-To eject an instance is to take it out of use for some time. ``outliers`` and ``overload`` hold the
-evidence about each instance, and the rules that compare it with other instances, called its peers.
-This module records an outcome there, selects the peers and chooses the rule that applies.
+``outliers`` and ``overload`` hold the evidence about each instance, and the rules that compare it
+with other instances, called its peers. This module notes an outcome there, selects the peers and
+chooses the rule that applies.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,7 @@ class OutlierDetector:
         uses_affinity_keys: Whether a pick has had an affinity key since the policy was set. The
             instances then serve different users, so their response times are not comparable.
         callers_instance: The one instance that gets all calls of this process, if the process has
-            asked for that (see ``caller_affinity``). It has its own rule for ejection, because its
+            asked for that (see ``affinity``). It has its own rule for ejection, because its
             peers get almost no calls.
     """
 

@@ -1,48 +1,7 @@
-"""The interface of load-balancing policies.
+"""The interface of a policy, and the policies other than the default one.
 
-A policy only chooses among a non-empty set of pickable instances. The pool filters out drained,
-unhealthy and suspect instances, and tracks the calls.
-
-The random policy, which picks each instance with equal probability.
-
-The policy is stateless, so consumers that start together do not pick in lockstep. The load is less
-even than with round robin. With n calls to n instances, the busiest instance receives about ln n /
-ln ln n calls.
-
-Source: Mitzenmacher and Upfal, Probability and Computing, section 5.2.
-
-The round-robin policy, which picks the instances in turn, ordered by id.
-
-With n unchanged instances, any n consecutive picks include each instance once. After a change, the
-rotation continues from the last pick, because restarting it would favor low ids. The first pick is
-random, so that consumers that start together do not pick in lockstep.
-
-The weighted policy, which picks instances in proportion to their weights, evenly spaced.
-
-A schedule of ``slots`` picks is computed when the weights change, and is then repeated. An instance
-with the fraction p of the total weight gets ``p * slots`` picks, with these guarantees:
-
-- The proportions are exact if all weights are small integers or binary fractions. Otherwise, each
-  count is rounded by less than one slot, and is at least one.
-- At any point, an instance's pick count is within one of ``p`` times the total count.
-- Two picks of the same instance are at most ``ceil(2 / p)`` steps apart.
-
-To achieve this, the j-th pick of an instance must fall within the window ``[floor(j / p), ceil((j +
-1) / p))``. Each step goes to the instance whose open window closes first. A valid schedule always
-exists, and this rule finds it (P-fairness on one processor). Picking the heaviest instance first,
-or picking before a window opens, would cluster the picks of a heavy instance.
-
-Instances with weight 0 are drained and never reach the policy. A missing weight counts as 1.
-A new schedule starts at a random step, or else frequent changes would starve
-the instances at its end.
-
-Sources: Baruah, Cohen, Plaxton and Varvel, Proportionate Progress (Algorithmica 15, 1996). The
-bound is from Tijdeman, The chairman assignment problem (Discrete Mathematics 32, 1980).
-
-A user's own policy, which is a function that picks one of the endpoints that it is offered.
-
-The function does not see traffic shares. Instead, an instance with a reduced share is offered for
-only that fraction of the calls, so slow start, zones and overload apply to every function.
+A policy only chooses among a non-empty set of pickable instances. The pool filters out the others,
+and tracks the calls.
 """
 
 from bisect import bisect_right
@@ -106,7 +65,12 @@ class Policy(Protocol):
 
 
 class Random:
-    """A policy that picks an instance at random for each call."""
+    """A policy that picks each instance with equal probability.
+
+    It is stateless, so consumers that start together do not pick in lockstep. The load is less even
+    than with round robin. With n calls to n instances, the busiest instance receives about
+    ln n / ln ln n calls (Mitzenmacher and Upfal, Probability and Computing, section 5.2).
+    """
 
     __slots__ = ("_endpoints", "_random")
 
@@ -133,7 +97,19 @@ class Random:
 
 
 class Weighted:
-    """A policy that picks instances in proportion to their weights."""
+    """A policy that picks instances in proportion to their weights, evenly spaced.
+
+    A schedule of ``slots`` picks is computed when the weights change, and is then repeated. An
+    instance with the fraction p of the total weight gets ``p * slots`` picks, and:
+
+    - The proportions are exact if all weights are small integers or binary fractions. Otherwise,
+      each count is rounded by less than one slot, and is at least one.
+    - At any point, an instance's pick count is within one of ``p`` times the total count.
+    - Two picks of the same instance are at most ``ceil(2 / p)`` steps apart.
+
+    Instances with weight 0 are drained and never reach the policy. A missing weight counts as 1. A
+    new schedule starts at a random step, or else frequent changes would starve those at its end.
+    """
 
     __slots__ = ("_next", "_random", "_slot_counts")
 
@@ -160,7 +136,6 @@ class Weighted:
             self._next = next_endpoint
 
     def pick(self) -> TrackedEndpoint:
-        """Pick the next endpoint in the schedule."""
         return self._next()
 
     def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
@@ -212,7 +187,16 @@ def slots_of(weights: Sequence[float | None]) -> list[int]:
 
 
 def lay_out(slot_counts: Sequence[int]) -> list[int]:
-    """Return a schedule in which each index i appears ``slot_counts[i]`` times, evenly spaced."""
+    """Return a schedule in which each index i appears ``slot_counts[i]`` times, evenly spaced.
+
+    The j-th pick of an instance with the fraction p of the slots must fall within the window
+    ``[floor(j / p), ceil((j + 1) / p))``. Each step goes to the instance whose open window closes
+    first. A valid schedule always exists, and this rule finds it (P-fairness on one processor).
+    Picking the heaviest instance first, or before a window opens, would cluster its picks.
+
+    Sources: Baruah, Cohen, Plaxton and Varvel, Proportionate Progress (Algorithmica 15, 1996). The
+    bound is from Tijdeman, The chairman assignment problem (Discrete Mathematics 32, 1980).
+    """
     instance_count = len(slot_counts)
     period = sum(slot_counts)
 
@@ -246,7 +230,12 @@ def _whole(weights: Sequence[float | None]) -> list[int]:
 
 
 class RoundRobin:
-    """A policy that picks each instance in turn."""
+    """A policy that picks the instances in turn, ordered by id.
+
+    With n unchanged instances, any n consecutive picks include each instance once. After a change,
+    the rotation continues from the last pick, because restarting it would favor low ids. The first
+    pick is random, so that consumers that start together do not pick in lockstep.
+    """
 
     __slots__ = ("_last", "_next", "_random")
 
@@ -272,12 +261,10 @@ class RoundRobin:
         self._next = cycle_from(endpoints, start)
 
     def pick(self) -> TrackedEndpoint:
-        """Pick the next endpoint in the rotation."""
         self._last = endpoint = self._next()
         return endpoint
 
     def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
-        """Pick a random endpoint without advancing the rotation."""
         return endpoints[int(self._random() * len(endpoints))]
 
 
@@ -309,7 +296,11 @@ PolicyFunction = Callable[[Sequence[Endpoint]], Endpoint]
 
 
 class Custom:
-    """A policy that calls a ``PolicyFunction``."""
+    """A user's own policy, which calls a ``PolicyFunction``.
+
+    The function does not see shares. Instead, an instance with a reduced share is offered for only
+    that fraction of the calls, so slow start, zones and overload apply to every function.
+    """
 
     __slots__ = ("_endpoints", "_function", "_random")
 

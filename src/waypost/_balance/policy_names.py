@@ -22,7 +22,6 @@ POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
     "round_robin": RoundRobin,
     "weighted": Weighted,
 }
-"""The factory of each load-balancing policy, by name."""
 
 
 def create_policy(policy: PolicyName | PolicyFunction, random: Rng) -> Policy:
@@ -31,7 +30,6 @@ def create_policy(policy: PolicyName | PolicyFunction, random: Rng) -> Policy:
 
 
 def name_of(policy: PolicyName | PolicyFunction) -> str:
-    """Return the name of a policy for messages."""
     if isinstance(policy, str):
         return policy
     return getattr(policy, "__name__", type(policy).__name__)

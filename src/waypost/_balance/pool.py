@@ -1,18 +1,8 @@
 """The pool, which picks an instance of one service for each call.
 
-The pool has three jobs:
-
-1. ``replace`` takes the service's records, and selects the instances that may get calls
-   (``membership``). That is expensive in a large pool, so ``postpone`` can defer small changes.
-2. ``pick`` chooses among them. If the service has a routing rule, it first chooses a version
-   (``routing``), and the policy then chooses among that version's instances (``group``).
-3. ``learn`` records how a call has ended, and ejects an instance that is failing or slow, which
-   takes it out of use for some time (``outlier_detector``).
-
-An *endpoint* is an instance together with this consumer's statistics about it. Its *share* is the
-fraction of its normal traffic that it gets, which an ejection, overload or slow start reduces.
 Shares change with time, but a pick without a key never reads the clock. They are therefore updated
-by ``replace``, and when a call ends.
+by ``replace``, and when a call ends. ``replace`` is expensive in a large pool, so ``postpone`` can
+defer small changes.
 
 The pool has these sets of endpoints:
 
@@ -20,8 +10,6 @@ The pool has these sets of endpoints:
 - ``endpoints`` has the known instances that may get calls, normally the healthy ones.
 - Each group's ``preferred`` is the part of its instances that gets first attempts now.
 - ``serving`` has every instance that a first attempt or a retry can reach under the routing rule.
-
-Builds the ``Choice`` that explains a pick, from the current state of a pool.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -138,13 +126,11 @@ class ServicePool:
         self._first_call_ended_ns: int | None = None
         self._shares_updated_ns = 0
         self._shares_due_ns = NEVER
-        """The time at which the shares need their next update."""
         self._weights_expire_ns = NEVER
         self._weight_floor_until_ns = LONG_AGO
         """The time until which ``weigh`` raises lower load weights to ``_WEIGHT_FLOOR``."""
 
         self._known: dict[InstanceId, TrackedEndpoint] = {}
-        """The endpoints of all instances, including those that cannot be picked."""
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
         self.serving: tuple[TrackedEndpoint, ...] = ()
         self.shared_versions = frozenset[str]()
@@ -280,11 +266,7 @@ class ServicePool:
         return policy.withdraw(endpoint)
 
     def weigh(self, weights: Mapping[InstanceId, float]) -> None:
-        """Apply the load weights from the registry. They expire after 30 seconds.
-
-        Args:
-            weights: The weights by instance id. Instances that are not listed get a weight of 1.
-        """
+        """Apply the registry's load weights for ``WEIGHTS_LAST_NS``. Unlisted instances get 1."""
         now_ns = self._clock()
         lightest = _WEIGHT_FLOOR if now_ns < self._weight_floor_until_ns else 0.0
         self._weights_expire_ns = now_ns + WEIGHTS_LAST_NS if weights else NEVER
@@ -449,7 +431,6 @@ class ServicePool:
         endpoint.in_flight += 1
 
     def finish(self, endpoint: TrackedEndpoint, elapsed_ns: int, outcome: Outcome) -> None:
-        """Record the outcome of a call."""
         self._end(endpoint, elapsed_ns, outcome)
 
     def abandon(self, endpoint: TrackedEndpoint, elapsed_ns: int = 0) -> None:
@@ -567,25 +548,11 @@ class ServicePool:
     # Inspection
 
     def find(self, instance_id: InstanceId) -> TrackedEndpoint | None:
-        """Look up an instance, whether or not it can be picked.
-
-        Args:
-            instance_id: The instance id.
-
-        Returns:
-            The endpoint, or None if the instance is not in the pool.
-        """
+        """Return the endpoint of an instance, whether or not it can be picked."""
         return self._known.get(instance_id)
 
     def explain(self, chosen: TrackedEndpoint | None) -> Choice:
-        """Explain the most recent pick.
-
-        Args:
-            chosen: The endpoint that was picked, or None if the pick failed.
-
-        Returns:
-            The state of every instance, and the instances that the policy compared.
-        """
+        """Describe every instance and the most recent pick. ``chosen`` is None if that failed."""
         routing = self._routing
         known = list(self._known.values())  # Copy it, as another thread may change the dict.
         in_use = {endpoint for endpoint in self.endpoints if not endpoint.is_withdrawn}

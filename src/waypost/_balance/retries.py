@@ -61,8 +61,6 @@ each service in a chain of calls would multiply any further attempts.
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """An attempt that has failed."""
-
     kind: FailureKind
     instance_id: InstanceId
     version: str = ""
@@ -116,8 +114,6 @@ class Return(msgspec.Struct, frozen=True):
 
 
 class Retry(msgspec.Struct, frozen=True):
-    """Make another attempt."""
-
     is_same_instance: bool = False
 
 

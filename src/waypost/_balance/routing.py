@@ -1,47 +1,14 @@
 """Divides a pool's instances into groups by its routing rule, and selects the group for a call.
 
-A routing rule ranks the versions of a service in *tiers* (see ``_protocol.routing.ranking``), and
-may give each version of the best tier a *share* of the calls. For example, with the shares
+A routing rule ranks the versions of a service in tiers (see ``_protocol.routing.ranking``), and may
+give each version of the best tier a share of the calls. For example, with the shares
 ``{"v1": 90, "v2": 10}`` and a rejected "v3", the best tier is v1 and v2, and v3 is a lower tier.
 
 A first attempt goes to the best tier. A retry stays there too, unless it has tried all instances of
-that tier and all of them are *suspect*, which means that they have lost contact with the registry.
-A suspect instance that gets only retries is a *reserve*.
-
-During a *rollout*, the rule has a *canary*, a new version whose failures the registry watches. This
-consumer treats the failures differently only while it trusts that rollout (see ``rollout_trust``).
+that tier and all of them are suspect. A suspect instance that gets only retries is a *reserve*.
 
 A pick needs no lock, because a group is published only after its policy has instances, and a
-published ``Versions`` object is never changed. In this module, a ``digest`` is the hash of a call's
-affinity key, or None if the call has no key.
-
-Chooses the version for each attempt of a call, if a routing rule gives versions shares of calls.
-
-The instances of each version are a ``Group``. A version loses its share while this consumer has
-ejected all of its instances. That does not apply during a rollout that the consumer trusts, because
-the rollout must see the failures of a bad version to roll it back (see ``rollout_trust``).
-
-A ``digest`` is the hash of a call's affinity key, or None if the call has no key.
-
-Chooses the version for a call, according to the shares of a routing rule.
-
-Calls without a key follow the golden-ratio sequence, whose error grows only with the logarithm of
-the number of calls. The sequence starts at a random point, so a process that makes a single call is
-unbiased too. It has no period, so it does not fall in step with a repeating pattern of requests.
-
-A key belongs to the version that wins a weighted rendezvous hash. If one share grows and the others
-shrink in proportion, keys therefore move only to the growing version.
-
-Source: Knuth, The Art of Computer Programming, volume 3, section 6.4.
-
-Decides whether a consumer leaves a failing canary to the rollout, or avoids it by itself.
-
-A canary is the new version of a rollout. The registry rolls it back if the consumers report that
-its calls fail. If a consumer ejected the canary at the first failures, the registry would see too
-few of them to decide. A consumer therefore keeps calling the canary, except in two cases:
-
-- The consumer's reports do not reach the rollout.
-- The canary has failed for so long that the rollout should have been rolled back.
+published ``Versions`` object is never changed.
 """
 
 from bisect import bisect_right
@@ -88,7 +55,16 @@ def golden_sequence(random: Rng) -> Iterator[int]:
 
 
 class Split:
-    """The fraction of the calls that each available version receives."""
+    """The fraction of the calls that each available version receives.
+
+    Calls without a key follow the golden-ratio sequence, whose error grows only with the logarithm
+    of the number of calls (Knuth, The Art of Computer Programming, volume 3, section 6.4). It
+    starts at a random point, so a process that makes a single call is unbiased too. It has no
+    period, so it does not fall in step with a repeating pattern of requests.
+
+    A key belongs to the version that wins a weighted rendezvous hash. If one share grows and the
+    others shrink in proportion, keys therefore move only to the growing version.
+    """
 
     __slots__ = ("_ends", "_points", "_versions", "shares")
 
@@ -128,7 +104,6 @@ class Split:
 
 
 def sizes_of(groups: Mapping[str, Group]) -> dict[str, int]:
-    """Return the number of instances of each version."""
     return {version: len(group.endpoints) for version, group in groups.items()}
 
 
@@ -141,7 +116,11 @@ def _ejected_versions(rule: RoutingRule, groups: Mapping[str, Group], now_ns: in
 
 
 class Versions:
-    """The usable versions of a service that has a routing rule, and their current shares."""
+    """The usable versions of a service that has a routing rule, and their current shares.
+
+    A version loses its share while this consumer has ejected all of its instances, except during a
+    rollout that the consumer trusts (see ``RolloutTrust``).
+    """
 
     def __init__(
         self,
@@ -155,7 +134,6 @@ class Versions:
         """Compute the shares. At least one of the groups must have a share in the rule."""
         self._groups = groups
         self.trusts_rollout = trusts_rollout
-        """Whether a rollout compares the versions, and can be relied on to roll back."""
         self.ejected = [] if trusts_rollout else _ejected_versions(rule, groups, now_ns)
         """The versions that have lost their share because all of their instances are ejected."""
 
@@ -169,7 +147,6 @@ class Versions:
         return self._groups[self.split.next_version()].policy.pick()
 
     def first(self, digest: bytes | None) -> Group:
-        """Return the group for a first attempt."""
         if digest:
             version = self.split.versions_for(digest)[0]
         else:
@@ -188,12 +165,18 @@ class Versions:
 
 
 class RolloutTrust:
-    """Tracks whether one pool relies on the rollout of its service."""
+    """Decides whether one pool leaves a failing canary to the rollout, or avoids it by itself.
+
+    If a consumer ejected the canary at the first failures, the registry would see too few of them
+    for a verdict. A consumer therefore keeps calling the canary, except in two cases:
+
+    - The consumer's reports do not reach the rollout.
+    - The canary has failed for so long that the rollout should have been rolled back.
+    """
 
     def __init__(self) -> None:
         self._rule: RoutingRule | None = None
         self._canary: str | None = None
-        """The new version of this site's active rollout, if there is one."""
         self._can_report = True
         """Whether the rollout learns the outcomes of this pool's calls."""
         self._failing_seconds_left = 0
@@ -458,7 +441,6 @@ class Routing:
 
     @property
     def canary(self) -> str | None:
-        """The new version of the active rollout, or None if there is none."""
         rollout = self._rule.active_rollout if self._rule else None
         return rollout.version if rollout else None
 

@@ -1,31 +1,24 @@
-"""The working set: the instances that one consumer currently calls, so that it reuses connections.
+"""The *working set*: the instances that a consumer calls now, so that it reuses connections.
 
 A consumer that spread a few calls over hundreds of instances would open a new connection for almost
 every call. It therefore keeps the instances in a random order, and calls only the first few, which
-are the *members* of the set. Every few calls, the set is resized for the rate of calls (see
-``working_set_size``). From time to time it is also *rotated*: the first instance moves to the end,
-and the next one joins.
+are the *members* of the set. From time to time the set is *rotated*: the first instance moves to
+the end, and the next one joins.
+
+A larger set spreads the load more evenly. A smaller one calls each member more often, so that its
+connections stay open. Every few calls, the size is adapted to the average calls in flight::
+
+    size = min(32 * calls_in_flight, 96 + 2 * calls_in_flight)
+
+For example, 100 calls per second that take 5 ms each make 0.5 calls in flight, so the set has 16
+members. ``needed_size`` has two exceptions, which depend on whether a new connection is expensive.
 
 The set must not change how the calls are divided between zones, between weights, or between new and
 old instances. The instances are therefore sorted into *buckets* of interchangeable ones, and each
 bucket has its own members, which get the calls of the whole bucket. For example, if 90 instances
 have the weight 1 and 10 have the weight 9, each of the two buckets still gets half of the calls.
 
-Three attributes of an endpoint matter here. ``weight`` is the weight that it was registered with.
-``share`` is the fraction of its normal traffic that it gets, as during slow start. ``load_weight``
-comes from the registry, and falls from 1 toward 0 as the instance reports a high load.
-
 Sources: Finagle's aperture, and gRPC's random subsetting (gRFC A68).
-
-The size of a working set, which is the subset of a service's instances that a consumer calls.
-
-A larger set spreads the load more evenly. A smaller one calls each of its *members* more often, so
-that their connections stay open. The size follows the average number of calls in flight::
-
-    size = min(32 * calls_in_flight, 96 + 2 * calls_in_flight)
-
-For example, 100 calls per second that take 5 ms each make 0.5 calls in flight, so the set has 16
-members. ``needed_size`` has two exceptions, which depend on whether a new connection is expensive.
 """
 
 from collections.abc import Sequence

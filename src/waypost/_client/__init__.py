@@ -1,6 +1,17 @@
 """The client library, which serves both asyncio and blocking code from one background thread.
 
-``connect`` returns a ``registry``, or its ``blocking`` form. Both use a ``core``, which combines
-the subpackages. Each of these imports only those after it: ``provider``, ``consumer``, ``link`` and
-``settings``. ``lookup`` implements ``Registry.resolve``.
+``connect`` returns a ``Registry`` (``registry``) or its ``blocking`` form. Both validate arguments,
+and pass the work to a ``ClientCore`` (``core``), which runs on the client loop. It combines four
+subpackages, each of which imports only those after it:
+
+- ``provider`` registers instances. ``Registry.register`` continues there.
+- ``consumer`` watches services. ``Registry.service`` and ``Registry.watch`` continue there.
+- ``link`` keeps one connection to a node, and retries requests and writes.
+- ``settings`` reads the arguments, the environment and the default namespace.
+
+``Registry.resolve`` is a single request, and ``lookup`` chooses between its response and the cache.
+The requests in ``admin`` need no client, and open a connection each.
+
+*Static* instances come from the client's configuration instead of the registry, through a
+``static:`` address or ``$WAYPOST_OVERRIDE``. A client with such an address never connects.
 """

@@ -195,7 +195,6 @@ class ClientCore(ConsumerCore):
         super()._qualify_again()
 
     def disconnected(self) -> None:
-        """Notify the components that the connection was lost."""
         self.writes.disconnected()
         self.session.disconnected()
         super().disconnected()

@@ -3,13 +3,13 @@
 A lookup normally returns the response of the connected node. It returns the client's own data
 instead in these cases:
 
-- The service has *static* instances, which come from the client's configuration.
+- The service has static instances.
 - The registry is unreachable or silent.
 - The node has no quorum, and its data is older than the client's.
 - The registry was restored from a backup, and knows less than the client.
 
-The client's own data is the live view of the service if the client watches it, and otherwise the
-entry in its cache. This module calls both *cached*.
+The client's own data is the view of the service if the client watches it, and otherwise the entry
+in its cache. This module calls both *cached*.
 """
 
 import asyncio

@@ -1,7 +1,5 @@
 """Obtain and check the tokens that a machine holds for its programs.
 
-Each such token has a *holder*, which is the machine that it was obtained for.
-
 The argument ``server`` is always a connection string, which also identifies the caller.
 """
 

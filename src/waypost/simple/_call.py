@@ -1,7 +1,4 @@
-"""One request of a ``ServiceConsumer``, with its attempts on one or more providers.
-
-The httpx2 clients with which a ``ServiceConsumer`` sends its requests.
-"""
+"""One request of a ``ServiceConsumer``, and the httpx2 clients that send its attempts."""
 
 import threading
 from collections.abc import Mapping

@@ -1,16 +1,11 @@
 """The operations of a test registry, which run on the registry's event loop.
 
+They wait for the clients to respond, so that a test does not depend on real time.
+
 Invariants:
 
 - A client that responds to pings keeps its lease, no matter how far the clock is advanced.
 - When an operation returns, every responsive client has applied the resulting changes.
-
-Waits for the clients of a test registry, so that a test does not depend on real time.
-
-Simulates a hung client by partitioning its connection without either side noticing.
-
-The client is connected to a stub that responds to pings and acknowledges all writes, so that it
-does not reconnect. The registry gets a transport that discards its output and never receives data.
 """
 
 import asyncio
@@ -122,7 +117,11 @@ async def _pause(polls_so_far: int) -> None:
 
 
 class Cut:
-    """A partitioned client connection."""
+    """A client's connection that is partitioned without either side noticing.
+
+    The client is connected to a stub that responds to pings and acknowledges all writes, so that it
+    does not reconnect. The registry gets a transport that discards its output and receives no data.
+    """
 
     def __init__(self, connection: NativeConnection, revision: Callable[[], int]) -> None:
         transport = connection.transport
@@ -176,8 +175,6 @@ class _Acknowledger(asyncio.Protocol):
 
 
 class _NullTransport(asyncio.Transport):
-    """A transport that discards all writes."""
-
     def __init__(self, connection: NativeConnection) -> None:
         super().__init__()
         self._connection = connection
@@ -217,11 +214,9 @@ class FakeClock:
         self._now_ns = 0
 
     def __call__(self) -> int:
-        """Return the current time in nanoseconds."""
         return self._now_ns
 
     def move(self, by_ns: int) -> None:
-        """Advance the clock by ``by_ns`` nanoseconds."""
         assert by_ns >= 0, "The clock must not move backward."
         self._now_ns += by_ns
 

@@ -1,19 +1,25 @@
 """Finds services. A call by name needs only this package and those below it.
 
-``consumer_core`` owns the components. The other modules fall into these groups:
+A *view* is a client's local copy of one service, or of all services. A watch keeps it current, and
+it stays usable while the registry is unreachable. Its *subscribers* are the queues of ``Watch``
+objects, which receive each change at once, and the pools from which calls pick instances. A
+*refresh* fills the pools again from the whole view, a moment after a change.
 
-- Views: ``live_views`` owns a ``live_view`` for each watched service, which ``view_watch`` keeps up
-  to date. Their parts are ``view``, ``view_age``, ``view_context``, ``view_roles``, ``view_saver``,
-  ``view_subscribers``, ``staged_routing``, ``refresh_scheduler``, ``hold_timer``, ``catch_up`` and
-  ``node_progress``.
-- Frozen processes: ``pauses`` detects that the process was frozen, and brings the views up to date
-  with ``round_trips``. ``freshness`` makes the users of a service wait for that.
-- Users of a view: ``watch`` yields its changes. ``service`` picks from its instances, with the help
-  of ``service_tls``, and ``service_handle`` is the public interface to it.
-- Silent instances: ``suspects`` decides which of them get calls. It uses ``suspect_records``,
-  ``suspect_probes``, ``failed_connections`` and ``lost_instances``.
-- The cache: ``service_cache`` stores a ``cached_service`` for each service.
-- Traffic reports: ``service_traffic`` counts attempts, and ``traffic`` sends the counts under the
-  name from ``consumer_name``.
-- Mutual TLS: ``certificate`` renews the client's certificate, which ``credential_cache`` stores.
+``Registry.service("orders")``, and a later change of that service, take this path:
+
+1. ``consumer_core`` creates a ``LiveService`` (``service``), which holds a pool. ``live_views``
+   finds or creates the view that it subscribes to.
+2. ``view_watch`` sends the WATCH request, and decodes the node's snapshot and changes.
+3. ``live_view`` merges them into its records (``view``), informs its ``subscribers``, and saves the
+   result in the ``service_cache``. Without a registry, it loads that cache instead.
+4. The refresh runs ``LiveService.refresh``, which leaves out the ``suspects`` that have failed.
+5. A call picks from the pool, and passes each attempt to ``LiveService.begin`` and ``end``. The
+   pool learns from the outcome, and ``traffic`` reports the counts to the registry.
+
+If the registry loses its data or is restored from a backup, it lacks instances that still run. A
+view *holds* them, which means that it keeps them while their providers register again. Those that
+have not returned when the hold ends are *lost*, and the pools still call them as suspects.
+
+A *pause* is a time in which the process was frozen, as on a serverless platform or in a sleeping
+laptop. ``pauses`` makes the next call wait until the views are current again.
 """

@@ -7,8 +7,6 @@ The roots change when the cluster secret is rotated. A rotation can finish only 
 has reconnected, so every client has received the new roots by then.
 
 The certificate and its key are in the disk cache, so that a program can restart during an outage.
-
-Stores data in the disk cache that belongs to one credential, such as a private key.
 """
 
 import asyncio
@@ -50,7 +48,7 @@ _LOOK_S: Final = 5.0
 
 
 class CredentialCache:
-    """Stores one file per credential and service.
+    """Stores data such as a private key in the disk cache, in one file per credential and service.
 
     The files are keyed by credential rather than by identity, because a client that starts during
     an outage cannot ask the registry for its identity.

@@ -99,7 +99,6 @@ class ConsumerCore:
 
     @property
     def is_closing(self) -> bool:
-        """Whether ``close`` has been called."""
         return self._closing is not None
 
     @on_client_loop
@@ -294,7 +293,6 @@ class ConsumerCore:
         self.views.qualify_again()
 
     def disconnected(self) -> None:
-        """Notify the components that the connection was lost."""
         self.views.disconnected()
 
 

@@ -1,36 +1,7 @@
-"""A client's local copy of one service, which stays usable while the registry is unreachable.
+"""One view, with its subscribers, its age and its cache entry.
 
-The data normally comes from the registry: a ``ViewWatch`` receives the events, and passes them to
-the ``apply_*`` methods. If the registry is unreachable at first, the view loads the cache instead.
-
-The view passes each change on to its subscribers, and saves its state to the cache. The queues of
-``Watch`` objects receive a change at once. The instance pools of ``Service`` objects are filled
-again from the whole view a moment later, which is called a *refresh*.
-
-A *suspect* instance is one whose provider the registry has stopped hearing from. Pools keep calling
-it until a connection to it fails, and it is then *dropped*. ``Suspects`` keeps track of that.
-
-If the registry loses its data or is restored from a backup, running instances are missing from it:
-
-1. The view *holds* them, which means that it keeps them while their providers register again.
-2. When ``HoldTimer`` expires, ``_end_hold`` removes those that have not returned from the view.
-3. They are then *lost* instances (``suspects.lost``), which the pools still call as suspects.
-
-Tells when the data of a live view was last known to match the registry.
-
-Decides when a live view is saved to the cache, which stands in for an unreachable registry.
-
-Limits how long a view keeps its instances after the registry has lost its data.
-
-After a restart without data or a restore from a backup, the registry lacks instances that are still
-running. The view *holds* those instances (``View.held``), which means that it keeps them while
-their providers register them again.
-
-Holds the routing that a node has sent on a watch, until the event that it belongs to arrives.
-
-If a write changes both a service's routing rule and its instances, the node sends a ``RULE`` frame
-and then a ``CHANGES`` frame. The view applies the rule only with the changes, so that subscribers
-never see the new rule together with the old instances.
+A ``ViewWatch`` passes the registry's events to the ``apply_*`` methods. If the registry is
+unreachable at first, the view loads the cache instead.
 """
 
 import asyncio
@@ -63,7 +34,12 @@ Rewriting updates the entry's timestamp, so that current data does not appear st
 
 
 class StagedRouting:
-    """The routing that takes effect with the next event of a watch."""
+    """The routing that takes effect with the next event of a watch.
+
+    If a write changes both a service's routing rule and its instances, the node sends a ``RULE``
+    frame and then a ``CHANGES`` frame. The view applies the rule only with the changes, so that
+    subscribers never see the new rule together with the old instances.
+    """
 
     def __init__(
         self, rule: RoutingRule | None = None, calls: CallSettings = NO_CALL_SETTINGS
@@ -110,14 +86,12 @@ class LiveView:
 
         # The data
         self.view = View()
-        """The records of the instances."""
         self.rule: RoutingRule | None = None
         self.calls = NO_CALL_SETTINGS
-        """The service's call settings."""
         self._rules: dict[ServiceName, RoutingRule] = {}
         """The rule of each service, in a view of all services."""
         self.is_static = False
-        """Whether the instances come from the client's configuration, and so need no watch."""
+        """Whether the instances are static, and so need no watch."""
         self.cached_revision: Revision = 0
         """The revision of the cache entry that the view was loaded from, or 0 after a snapshot."""
         self.checkpoint_ms = 0
@@ -181,7 +155,6 @@ class LiveView:
 
     @property
     def _is_current(self) -> bool:
-        """Whether a watch delivers the data, from a node that has a quorum."""
         return self.is_live and self._context.has_quorum
 
     @property
@@ -203,7 +176,6 @@ class LiveView:
 
     @property
     def can_report(self) -> bool:
-        """Whether traffic reports reach a node that has a quorum, and so can end a rollout."""
         return self._context.can_report
 
     def may_be_outdated(self) -> bool:
@@ -389,7 +361,7 @@ class LiveView:
         self._notify(self.view.keep_only(still_valid))
 
     def watch_lost(self) -> None:
-        """Record that the watch is no longer active. The view keeps its instances."""
+        """Note that the watch is no longer active. The view keeps its instances."""
         self.watch_id = 0
         self.missing_sites = None
         self.view.mark_disconnected()
@@ -400,7 +372,6 @@ class LiveView:
             self._hold_timer = None
 
     def note_whether_current(self) -> None:
-        """Tell ``suspects`` whether the view is current now."""
         self.suspects.failures.set_registry_up(self._is_current)
 
     def _publish(
@@ -540,7 +511,6 @@ class LiveView:
         return bool(self.service) and self.is_live and not is_holding
 
     def _cache_entry(self) -> CachedService:
-        """Build a cache entry from the current state of the view."""
         records = list(self.view.records.values())
         revision = self.view.revision or self.cached_revision
         entry = self._context.cache.new_entry(

@@ -63,7 +63,6 @@ class LiveViews:
         """Counts the open streams and tunnels to each draining instance of a view."""
 
         self._entries: dict[str, _Entry] = {}
-        """All views, by their keys."""
         self._active: dict[int, ViewWatch] = {}
         """The active watches by their id on the current connection.
 
@@ -77,7 +76,6 @@ class LiveViews:
 
     @property
     def is_watching(self) -> bool:
-        """Whether the client has any view."""
         return bool(self._entries)
 
     def _views(self) -> list[LiveView]:
@@ -133,7 +131,6 @@ class LiveViews:
         return entry.live_view
 
     def _add(self, service: ServiceName, key: str, short_name: str) -> _Entry:
-        """Create a view, and start watching its service."""
         live_view = LiveView(service, self.context)
         watch = ViewWatch(
             live_view,

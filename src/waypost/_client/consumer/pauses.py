@@ -1,29 +1,19 @@
-"""Brings a client's views up to date after its process was paused.
+"""Brings a client's views up to date after a pause of its process.
 
-Serverless platforms freeze a process between requests, and laptops sleep. The application then
-resumes before the client has learned what changed, and would call outdated addresses. Two checks
-prevent that:
+After a pause, the application resumes before the client has learned what changed, and would call
+outdated addresses. Two checks prevent that:
 
 - If no view was used for ``QUIET_S``, the next use first lets the client loop process the changes
   that have already arrived. This takes no request.
 - If the client loop itself did not run for ``PAUSE_S``, the connection may be dead. The next use
-  then waits briefly for a round trip to the registry, on a new connection if necessary. Once the
-  round trip has ended, the views have received every change that the node had sent before.
+  then waits briefly for a round trip to the registry, on a new connection if necessary. The node
+  responds only after all changes that it has sent before, so the views are then current.
 
 Both checks use the wall clock, because the monotonic clock stops during sleep on Linux and macOS,
 and in a paused virtual machine. A change of the wall clock is treated as a pause.
 
-The round trips to the registry that prove a client's views current, typically after a pause.
-
-A pause is a time in which the process was frozen. The node responds to a round trip only after all
-changes that it has sent before, so the views have received those changes once the trip has ended.
-
-Keeps a service from picking outdated instances after its process was paused.
-
-A *pause* is a time in which the process was frozen, as on a serverless platform or in a sleeping
-laptop. The application then resumes before the client has learned what changed. The client's
-``PauseDetector`` brings the views up to date, and this module lets a caller wait for that. A caller
-waits in the same way for a delayed refresh that contains a write of its own client.
+A client has one ``PauseDetector``. Each service has a ``Freshness``, through which a pick waits for
+the detector, or for a delayed refresh that contains a write of its own client.
 """
 
 import asyncio
@@ -133,7 +123,6 @@ class PauseDetector:
         """Whether the round trip before the latest one did not reach the registry."""
 
     def close(self) -> None:
-        """Stop detecting pauses."""
         self._is_closed = True
         self._timer.cancel()
         if self._trip is not None:

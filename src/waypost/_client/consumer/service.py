@@ -2,8 +2,6 @@
 
 The client loop updates the pool while other threads use it, so updates to the pool take a lock.
 An uncontended lock costs about 0.1 microseconds.
-
-Decides which instances of a service a consumer can call under mutual TLS.
 """
 
 import os
@@ -62,8 +60,6 @@ _CALLER_SEED: Final = os.urandom(16).hex()
 
 
 class Reachable(NamedTuple):
-    """The records that a call can use."""
-
     records: Sequence[Record]
     why_fewer: str
     """The reason why other records were omitted, or "" if none was."""
@@ -75,7 +71,7 @@ class ServiceTls:
     def __init__(
         self, open_source: "Callable[[], CertificateSource] | None", on_change: Callable[[], None]
     ) -> None:
-        """Create the object. ``on_change`` is called if the certificate or its error changes."""
+        """``on_change`` is called if the certificate or its error changes."""
         self._open_source = open_source
         self._on_change = on_change
         self._source: CertificateSource | None = None
@@ -147,22 +143,13 @@ class LiveService:
     """The implementation of ``Service``, which holds the instance pool and tracks attempts.
 
     The integrations use this class directly, because they need control over instance selection and
-    retries.
+    retries. It subscribes to the service's ``LiveView``, until the client finds it unused.
 
-    The object subscribes to the service's ``LiveView``, and fills its pool again after each change,
-    which is called a *refresh*. The client ends the subscription if the service stays unused. Three
-    components do the rest: ``freshness`` brings the pool up to date after the process was frozen,
-    ``tls`` provides the client certificate, and ``traffic`` counts attempts for the registry.
-
-    A *call* consists of one or more *attempts*, each at one instance. ``begin`` starts tracking an
-    attempt, and one of three methods must finish it:
+    ``begin`` starts tracking an attempt, and one of three methods must finish it:
 
     - ``end`` passes the result to the pool, which balances the load, and to the traffic report.
     - ``release`` only counts the attempt in the traffic report.
     - ``forget`` does neither.
-
-    An instance is *suspect* if the registry has stopped hearing from its provider. Its failures are
-    passed to the view's ``Suspects``, which decides whether the instance still gets calls.
     """
 
     def __init__(
@@ -234,7 +221,6 @@ class LiveService:
 
     @property
     def name(self) -> ServiceName:
-        """The name of the service."""
         return self.live_view.service
 
     # Following the view
@@ -628,7 +614,6 @@ def connections_to_drained(traffic: TrafficReporter, live_view: LiveView) -> dic
 
 
 def caller_key() -> CallerKey:
-    """Return the affinity key of this process."""
     return CallerKey(f"{_CALLER_SEED} {os.getpid()}")
 
 

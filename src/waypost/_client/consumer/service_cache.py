@@ -97,8 +97,6 @@ _SUFFIX: Final = ".msgpack"
 
 
 class Recalled(NamedTuple):
-    """An entry that was found in the cache."""
-
     entry: CachedService
     source: Source
     """The place where the entry was found: "cache" for memory, or "disk"."""
@@ -158,7 +156,6 @@ class ServiceCache:
         records: list[Record],
         revision: Revision = 0,
     ) -> CachedService:
-        """Build a cache entry for this registry."""
         as_of_ms = max(0, as_of_ms)
         return CachedService(self._registry, service, cluster, as_of_ms, records, revision)
 
@@ -185,7 +182,6 @@ class ServiceCache:
             self._remembered[service] = msgspec.structs.replace(entry, revision=0)
 
     def remembers(self, service: ServiceName) -> bool:
-        """Return True if the service has an entry in memory."""
         return service in self._remembered
 
     def preload(self, instances: Iterable[Instance]) -> None:
@@ -211,7 +207,6 @@ class ServiceCache:
 
     @property
     def has_static(self) -> bool:
-        """Whether any service has static instances."""
         return bool(self._static)
 
     def is_static(self, service: ServiceName) -> bool:

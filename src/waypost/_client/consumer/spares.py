@@ -78,7 +78,7 @@ async def _complete(sock: ssl.SSLSocket, operation: Callable[[], _T]) -> _T:
 
 
 class TlsConnection:
-    """A TLS connection to an inbound proxy. Only its current owner may call its methods."""
+    """A TLS connection to an inbound proxy. Only whoever has taken it may call its methods."""
 
     def __init__(self, sock: ssl.SSLSocket, key: Hashable) -> None:
         self.sock = sock

@@ -1,20 +1,10 @@
-"""The subscribers of one ``LiveView``, and the ways in which they learn of its changes.
+"""Passes the changes of one view on to its subscribers.
 
-There are two kinds of subscriber:
+A queue receives an event for each change at once, with the instance's role. A role depends on the
+other instances and on the service's routing rule, so one change can alter several roles.
 
-- The *queue* of a ``Watch`` receives an event for each change at once.
-- The instance *pool* of a ``LiveService`` registers callbacks. The main callback *refreshes* the
-  pool, which means that it fills the pool again from the whole view.
-
-Turns the changes of a view into the events of its watches, which also report roles.
-
-The *role* of an instance says whether it should get calls, as in "serving" or "down". It depends on
-the other instances and on the service's routing rule, so one change can alter several roles.
-
-Decides when the instance pools of a view are refreshed.
-
-A refresh fills the pools again from the whole view, so its cost grows with the size of the service.
-A change therefore only schedules a refresh, and one refresh covers all changes until it runs.
+The cost of a refresh grows with the size of the service. A change therefore only schedules one, and
+one refresh covers all changes until it runs.
 """
 
 import asyncio
@@ -152,7 +142,6 @@ class ViewSubscribers:
         """Wakes the tasks that wait for the view to change. It never stays set."""
 
         self.refreshes: list[Callable[[], None]] = []
-        """Callbacks that fill a pool again from the view."""
         self.change_appliers: list[Callable[[Change], bool]] = []
         """Callbacks that try to apply one change to a pool. False means that it needs a refresh."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
@@ -189,7 +178,6 @@ class ViewSubscribers:
 
     @property
     def roles(self) -> ViewRoles:
-        """The role of each instance, such as "serving", which the events of the queues include."""
         if self._roles is None:
             self._roles = ViewRoles(self._view, self._rule_of)
         return self._roles

@@ -1,7 +1,7 @@
-"""Decide which suspect instances of a service this consumer still calls.
+"""Decides which suspect instances of a service this consumer still calls.
 
-An instance is *suspect* if the registry has stopped hearing from its provider. The instance may be
-dead, or only cut off from the registry, so the consumer judges it by its own experience:
+A suspect may be dead, or only cut off from the registry, so the consumer judges it by its own
+experience. It treats a lost instance in the same way.
 
 - A suspect stays in use while it works.
 - A suspect is *skipped* after its calls have failed without a response. For ``SKIP_S``, it then
@@ -10,42 +10,9 @@ dead, or only cut off from the registry, so the consumer judges it by its own ex
   address, so it gets no calls even if it is the last instance. It is used again once the registry
   hears from its provider.
 
-``_FailedConnections`` decides which failures are recent enough to drop a suspect.
-
-An instance also counts as a suspect if it is *lost*: the registry has lost its data, and the
-provider has not registered the instance again (see ``_LostInstances``).
-
-Remembers failed connections to instances, and decides which of them show that one is gone.
-
-An instance is *suspect* if the registry has stopped hearing from its provider. It counts as gone
-if, in addition, a connection to it has failed since that last contact. A consumer often notices a
-crash before the registry does, so the failure may come first. For example:
-
-    10.0 s   The registry hears from the provider for the last time.
-    10.5 s   The provider crashes, and a connection to it fails. The failure is remembered.
-    12.0 s   The registry reports the instance as suspect, last heard at 10.0 s. It is gone.
-
-A failure at 9.5 s would count too (see ``MARGIN_MS``), but one at 8.0 s would not.
-
-While the registry is down, the failure of an instance that is not suspect yet is *deferred*: it
-counts only once the registry has been back for ``RECONNECT_S``. Suppose that a power failure has
-stopped all machines, and a provider works again before the registry does. The registry then reports
-the instance as suspect until the provider reconnects. If the old failure counted at once, the
-consumer would stop calling an instance that works.
-
-Keeps instances in use that are missing only because the registry has lost its data.
-
-After a restart without data or a restore from a backup, the registry does not list an instance
-until its provider registers it again. The instance may be running all the same. A consumer
-therefore keeps calling it as a suspect instance, until a connection fails or ``LOST_S`` has passed.
-
-Tests whether suspect instances still accept connections.
-
-If an instance has died, its address refuses connections only until another program takes it over.
-A consumer that makes few calls could miss that period, and then call the wrong program. The
-consumer therefore connects to the suspects that it uses every few seconds.
-
-Reads what a record says about a *suspect* instance, whose provider the registry cannot hear.
+The address of a dead instance refuses connections only until another program takes it over. A
+consumer that makes few calls could miss that period, and then call the wrong program. It therefore
+tests the connections to its suspects every few seconds, up to ``PROBED_MAX`` random ones at a time.
 """
 
 import asyncio
@@ -123,7 +90,23 @@ def was_heard_after(record: Record, time_ms: int) -> bool:
 
 
 class _FailedConnections:
-    """The latest failed connection to each instance of one view."""
+    """The latest failed connection to each instance of one view.
+
+    A suspect counts as gone if a connection to it has failed since the registry last heard its
+    provider. A consumer often notices a crash first, so the failure may precede the suspicion:
+
+        10.0 s   The registry hears from the provider for the last time.
+        10.5 s   The provider crashes, and a connection to it fails. The failure is remembered.
+        12.0 s   The registry reports the instance as suspect, last heard at 10.0 s. It is gone.
+
+    A failure at 9.5 s would count too (see ``MARGIN_MS``), but one at 8.0 s would not.
+
+    While the registry is down, the failure of an instance that is not suspect yet is *deferred*: it
+    counts only once the registry has been back for ``RECONNECT_S``. Suppose that a power failure
+    has stopped all machines, and a provider works again before the registry does. The registry then
+    reports the instance as suspect until the provider reconnects. If the old failure counted at
+    once, the consumer would stop calling an instance that works.
+    """
 
     def __init__(self, on_deferral_ended: Callable[[], None]) -> None:
         self._on_deferral_ended = on_deferral_ended
@@ -139,7 +122,6 @@ class _FailedConnections:
         return len(self._failed_ms)
 
     def add(self, record: Record) -> None:
-        """Remember that a connection to an instance has failed just now."""
         target = target_of(record)
         # The failure came after the last known contact, even if this machine's clock is behind the
         # cluster's clock.
@@ -195,7 +177,7 @@ class _FailedConnections:
 
 
 class _LostInstances:
-    """The instances of one view that the registry has lost, and that are still in use."""
+    """The lost instances of one view, until a connection fails or ``LOST_S`` has passed."""
 
     def __init__(self) -> None:
         self.records: dict[Target, Record] = {}
@@ -298,7 +280,6 @@ class Suspects:
     # Reports
 
     def note_failure(self, record: Record) -> None:
-        """Record that a connection to an instance has failed."""
         target = target_of(record)
         if target in self.dropped:
             return

@@ -1,21 +1,8 @@
 """Counts a client's calls and attempts, and reports them to the registry.
 
-The first attempt after a report starts the timer for the next one, so an idle client has no timer.
-A report that cannot be sent is dropped, because it would look like a burst of traffic later.
-
-As soon as a call has returned, the process may exit without closing its client, or a serverless
-platform may freeze it. The timer would then never send the report. ``service_traffic`` therefore
-calls ``report_now`` during the first call to each service. It does so again after each *pause*,
-which is a time in which the process was frozen or its machine was asleep.
-
-A client that registers a server on its behalf uses this class too. That client makes no calls, and
-reports the requests that the server has handled, with the source "provider".
-
-Counts a consumer's attempts and calls to one service, for its reports to the registry.
-
-A *call* is a request as the application sees it, and an *attempt* is one try of it at one instance.
-An attempt is counted under an ``AttemptKey``: the service, the instance id, the version, the status
-and the latency bucket. A negative marker can replace the bucket, as in
+Each service has a ``ServiceTraffic``, which any thread may use. It counts an attempt in the tally
+of the client's ``TrafficReporter`` under an ``AttemptKey``: the service, the instance id, the
+version, the status and the latency bucket. A negative marker can replace the bucket, as in
 ``("orders", "o-1", "2.14", "503", FAILED)``. The end of an attempt is counted as follows:
 
     How the attempt ended                       Bucket              Counts as an answered call
@@ -25,14 +12,22 @@ and the latency bucket. A negative marker can replace the bucket, as in
 
 Four kinds of attempt are treated specially:
 
-- A *long poll* is expected to be slow or to be canceled. Its status gets the prefix ``LONG_POLL``.
-- A *page part* belongs to the load of a web page, and its failure also fails that page load. Its
+- A long poll is expected to be slow or to be canceled. Its status gets the prefix ``LONG_POLL``.
+- A page part belongs to the load of a web page, and its failure also fails that page load. Its
   status gets the prefix ``PAGE_PART``.
 - An attempt that began before the canary gets that prefix too, so that the rollout leaves it out.
   That does not apply to a fast success, which must stay cheap to count.
 - An attempt at an instance of a remote site is not counted, because other sites get no reports.
 
-Any thread may call these methods.
+The first attempt after a report starts the timer for the next one, so an idle client has no timer.
+A report that cannot be sent is dropped, because it would look like a burst of traffic later.
+
+As soon as a call has returned, the process may exit without closing its client, or a serverless
+platform may freeze it. The timer would then never send the report. The first call to each service
+is therefore reported at once, and so is the first call after each pause.
+
+A registrar has a ``TrafficReporter`` too. It makes no calls, and reports the requests that its
+server has handled, as a "provider".
 """
 
 import asyncio
@@ -125,7 +120,7 @@ class TrafficReporter:
         self.is_scheduled = False
         """Whether a report will follow, so that ``schedule`` has nothing to do."""
         self.pause_count = 0
-        """How often the process has been frozen or its machine asleep."""
+        """The number of pauses that the process has had."""
         self.source: TrafficSource = "python"
         """The kind of program that has counted the attempts, which each report names."""
         self.proxied: dict[ServiceName, TrafficSource] = {}
@@ -277,11 +272,7 @@ class TrafficReporter:
 
 
 class ServiceTraffic:
-    """Adds the attempts and calls of one ``LiveService`` to the client's ``TrafficReporter``.
-
-    A process may exit or be frozen as soon as a call has returned. The first call is therefore
-    reported at once. So is the first call after each *pause*, in which the process was frozen.
-    """
+    """Adds the attempts and calls of one ``LiveService`` to the client's ``TrafficReporter``."""
 
     def __init__(self, live_view: LiveView, reporter: TrafficReporter | None) -> None:
         self._live_view = live_view

@@ -1,4 +1,4 @@
-"""Merges watch events into a client's view of a service, and computes the changes to report.
+"""Merges watch events into the records of a view, and computes the changes to report.
 
 A view accepts snapshots and changes from any node and any number of connections. It reports each
 change once and in order, as if there had been one uninterrupted watch. Duplicate and outdated
@@ -6,10 +6,10 @@ changes are ignored.
 
 The view also hides a loss of the registry's data, as after the restart of an in-memory registry:
 
-1. A snapshot arrives with a new cluster id. The view *holds* the instances that the snapshot lacks,
-   which means that it keeps its own records of them, and reports no removal.
+1. A snapshot arrives with a new cluster id. The view holds the instances that the snapshot lacks:
+   it keeps its own records of them, and reports no removal.
 2. The providers register again. Each such instance is *released*, and so is no longer held.
-3. The owner, which has the timer, calls ``end_hold``. That removes the instances that are still
+3. ``LiveView``, which has the timer, calls ``end_hold``. That removes the instances that are still
    held.
 
 If the registry was restored from a backup, the snapshot in step 1 also lists instances whose
@@ -34,7 +34,7 @@ FROM_WATCH: Final[Source] = "follower"
 """The source of a view whose watch is connected. Such a view is a replica of the registry."""
 
 HOLD_S: Final = 5.0
-"""How long a view retains its instances after the registry has lost its data.
+"""How long a view holds its instances after the registry has lost its data.
 
 The period is longer than the maximum reconnection backoff, so providers have time to register their
 instances again.
@@ -42,10 +42,7 @@ instances again.
 
 
 class View:
-    """A client's local copy of the watched instance records.
-
-    The copy reflects the state of the cluster ``cluster`` at revision ``revision``.
-    """
+    """The records of a view, as of the cluster ``cluster`` at the revision ``revision``."""
 
     __slots__ = ("_set_aside", "cluster", "held", "records", "revision", "source")
 
@@ -56,7 +53,6 @@ class View:
         self.source: Source | None = None
         """The origin of the records, or None before the view is loaded."""
         self.held: set[Key] = set()
-        """The instances that the view keeps temporarily after the registry has lost its data."""
         self._set_aside: dict[Key, Record] = {}
         """The awaited records that the last snapshot has set aside for ``end_hold``.
 
@@ -146,7 +142,6 @@ class View:
         return reported
 
     def mark_disconnected(self) -> None:
-        """Set the view's source to "cache" after the watch has been disconnected."""
         if self.source == FROM_WATCH:
             self.source = "cache"
 
@@ -158,8 +153,8 @@ class View:
     def keep_only(self, records: Sequence[Record]) -> list[Change]:
         """Keep only ``records``, even at the expense of held instances, and return the changes.
 
-        The owner calls this method when it learns outside of a watch that records no longer apply,
-        for example because the view now follows another service. The revision does not change.
+        This is for records that turn out, outside of a watch, not to apply, for example because the
+        view now follows another service. The revision does not change.
         """
         self.held = set()
         return self._set_records(records, self.revision)

@@ -1,6 +1,4 @@
-"""The state that all live views of one client share.
-
-Track how current the data of the connected node is.
+"""The state that all views of one client share, including how current the connected node is.
 
 A node that has a quorum lags only briefly, so the client normally does not check. A node without a
 quorum may be arbitrarily far behind, for example after a restart. The client then polls the node's
@@ -60,7 +58,6 @@ class NodeProgress:
             self._timer = self._loop.call_later(delay_s, self._request)
 
     def close(self) -> None:
-        """Stop polling."""
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -104,7 +101,6 @@ class ViewContext:
 
     @property
     def has_quorum(self) -> bool:
-        """Whether the client's node has a quorum, as far as the client knows."""
         return self.node is not None and not self.node.is_stale
 
     def last_contact_at_ms(self) -> int:

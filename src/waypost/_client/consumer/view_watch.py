@@ -1,12 +1,7 @@
 """The watch on the registry that keeps one ``LiveView`` up to date.
 
 The node sends a snapshot of the service, and then its changes. After a reconnect, the watch resumes
-from the last revision, unless the new node is behind the client (see ``catch_up``).
-
-When an instance is being drained, the node requests a confirmation. The client sends it once none
-of its *pools*, from which it picks the instances for calls, can pick that instance any more.
-
-Delays the start of a watch while the connected node is behind the client's own data.
+from the last revision.
 
 A view never goes back to an older state. If the node's revision is lower than that of the view or
 the cache, the client therefore keeps its data, and polls the node's status. The wait ends in one of
@@ -15,6 +10,9 @@ two ways:
 - The node reaches the client's revision.
 - The node reports that it has every committed write, but its revision is still lower. The registry
   has then lost writes, and the view must start again from a snapshot.
+
+When an instance is being drained, the node requests a confirmation. The client sends it once none
+of its pools can pick that instance any more.
 """
 
 import asyncio
@@ -60,20 +58,15 @@ REPORTED_WHY_CHARS_MAX: Final = 200
 class ViewWatch:
     """Starts the watch of a view, and handles the frames that the node sends on it.
 
-    The data is in ``live_view``, whose attribute ``view`` holds the records and their revision.
-    ``live_view`` also stores the state of the watch, so that its subscribers can read it:
+    ``live_view`` stores the state of the watch, so that its subscribers can read it:
 
     - ``watch_id`` is not 0 while the watch is active. ``live_view.watch_lost()`` resets it, and
       also marks the data as no longer live.
     - ``error`` is set here if the registry rejects the watch. The next event clears it.
 
     ``begin`` is called again after every reconnect, status response of the node and retry delay. It
-    starts no watch in these cases:
-
-    - The instances are *static*, which means that they come from the client's configuration.
-    - The view has been stopped.
-    - The registry has rejected the watch.
-    - The node is behind the client's data.
+    starts no watch if the instances are static, the view has been stopped, the registry has
+    rejected the watch, or the node is behind the client's data.
     """
 
     def __init__(
@@ -87,12 +80,8 @@ class ViewWatch:
     ) -> None:
         """Attach to a view, without starting the watch.
 
-        Args:
-            live_view: The view to keep up to date.
-            context: The client's connection and cache.
-            active: The client's active watches by id, in which this watch enters itself.
-            connections_to_drained: Counts the open streams and tunnels to each draining instance.
-            on_unused: Is called if the watch is active, but the view has no subscribers left.
+        The watch enters itself in ``active``, by its id. It calls ``on_unused`` if it is active,
+        but the view has no subscribers left.
         """
         self.live_view = live_view
         self._context = context
@@ -199,8 +188,6 @@ class ViewWatch:
             remote_ages_ms = site_ages_ms(live_view.cached())
         has_remote_instances = remote_ages_ms is not None
 
-        # A *guess* is a service that the client watches only to find out what a host name means.
-        # The client does not call it, and so does not name itself as a consumer.
         consumer = "" if live_view.is_guess else own_name(self._context.namespace.name)
 
         return wire.Watch(
@@ -241,7 +228,6 @@ class ViewWatch:
     # Frames from the node
 
     def take(self, cluster: str, kind: int, body: bytes) -> None:
-        """Process a frame of this watch."""
         live_view = self.live_view
         match kind:
             case wire.SNAPSHOT:
@@ -315,7 +301,6 @@ class ViewWatch:
     # Frames to the node
 
     def _after_refresh(self) -> None:
-        """Continue after a *refresh*, in which the pools were filled again from the view."""
         if not self.live_view.subscribers.is_empty:
             self._confirm_if_applied()
         elif self.live_view.watch_id:

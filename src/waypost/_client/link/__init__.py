@@ -1,11 +1,16 @@
 """Connects a client to the registry.
 
-``channel`` maintains one ``connection`` to a node, in a task that ``channel_signals`` interrupts.
-``failover`` chooses the next address without I/O, and ``liveness`` detects a node that hangs.
-``node_search``, ``hand_over`` and ``spread`` move a connected client to another node, and
-``token_warning`` announces the expiry of its token. ``remembered_members`` keeps the nodes'
-addresses across restarts, and ``own_node`` refreshes them before a deployed program starts.
+The *channel* (``channel``) keeps one ``connection`` to a node for as long as the client is open.
+A failover takes this path:
 
-``write_sender`` and ``request_sender`` send requests, with ``backoff`` for retries.
-``cached_lookups`` shortens the wait of a lookup that can use the cache.
+1. The connection breaks, or ``liveness`` finds that the node hangs, or the node asks its clients to
+   leave.
+2. If the connection is gone, ``failover`` chooses the next address and the delay. If it is still
+   open, ``node_search`` first connects to another node, and the old connection closes afterwards.
+3. ``open_connection`` verifies the node (``node_tls``), and sends the token. With a JWT, it first
+   exchanges that for a token (``login``).
+4. The channel calls ``connected`` on the client's core, which restores the session and the watches.
+
+``write_sender`` resends a write under the same id, so that it is applied exactly once.
+``request_sender`` repeats the idempotent requests.
 """

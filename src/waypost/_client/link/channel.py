@@ -2,26 +2,9 @@
 
 The channel connects in the background and reconnects until it is closed, in the order that
 ``failover`` chooses. When a node announces its shutdown or stops responding, the channel connects
-to another node first (see ``node_search``), and only then closes the old connection (see
-``hand_over``). A provider therefore does not appear disconnected. A new client may also move once
-to even out the load on the nodes (see ``spread``).
-
-A client is *static* if its address lists instances instead of a registry. It never connects.
-
-The two ways in which other code interrupts the background task of a ``Channel``.
-
-Closes a client's old connection after the client has moved to another node.
-
-The old connection keeps the client's session alive until the session is attached to the new
-connection. If the client closed it earlier, the registry would see the provider disconnect.
-
-Spreads new clients evenly over the nodes of a registry.
-
-Each node advertises the addresses of the other nodes. A client that discovers new nodes on its
-first connection may move once to one of them. Otherwise, all clients would stay on the addresses
-that they were configured with.
-
-Warns the user before a token expires that the client cannot renew by itself.
+to another node first (see ``node_search``), and only then closes the old connection. A provider
+therefore does not appear disconnected. A new client may also move once to even out the load on the
+nodes (``_spread``).
 """
 
 import asyncio
@@ -94,9 +77,7 @@ class ChannelListener(Protocol):
         """Start using a new connection. Requests that this method sends go out in one batch."""
         ...
 
-    def disconnected(self) -> None:
-        """Handle the loss of the connection."""
-        ...
+    def disconnected(self) -> None: ...
 
 
 class Channel:
@@ -156,7 +137,6 @@ class Channel:
         self._spread_timer: asyncio.TimerHandle | None = None
 
     def open(self, listener: ChannelListener) -> None:
-        """Start connecting in the background."""
         self._listener = listener
         self._task = start_task("connection", self._run)
 
@@ -195,7 +175,6 @@ class Channel:
 
     @property
     def has_connected(self) -> bool:
-        """Whether the channel has ever been connected."""
         return self._has_connected
 
     @property
@@ -222,7 +201,6 @@ class Channel:
         return unreachable(self._failover.whys)
 
     def saw(self, revision: Revision) -> None:
-        """Update the highest revision that this client has seen."""
         self.seen = max(self.seen, revision)
 
     # Waiting for a connection

@@ -152,7 +152,6 @@ class NodeConnection(asyncio.Protocol):
         self.on_written: OnWritten = _ignore_written
         self.on_silent: Callable[[], None] = _nothing
         self.on_going: Callable[[], None] = _nothing
-        """Called when the node asks the client to move to another node."""
         self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
         """Called with the addresses that the node advertises."""
         self.on_moved: Callable[[], None] = _nothing
@@ -311,7 +310,6 @@ class NodeConnection(asyncio.Protocol):
         _connections.add(self)
 
     def data_received(self, data: bytes) -> None:
-        """Process every complete frame."""
         self._liveness.note_received(self._loop.time())
         self.on_data()
 
@@ -332,7 +330,6 @@ class NodeConnection(asyncio.Protocol):
         self._can_send.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail all pending requests."""
         if isinstance(exc, OSError):
             why = failure_reason(exc)
         else:
@@ -631,12 +628,10 @@ def error_of(fault: wire.Fault) -> WaypostError:
     return kind(fault.message)
 
 
-def _ignore(kind: int, frame_id: int, body: bytes) -> None:
-    """Discard a watch event. This is the default handler until a real handler is installed."""
+def _ignore(kind: int, frame_id: int, body: bytes) -> None: ...
 
 
-def _ignore_written(connection: NodeConnection, kind: int, write_id: int, body: bytes) -> None:
-    """Discard a write response. This is the default handler until a real handler is installed."""
+def _ignore_written(connection: NodeConnection, kind: int, write_id: int, body: bytes) -> None: ...
 
 
 def _nothing() -> None:

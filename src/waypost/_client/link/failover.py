@@ -60,8 +60,6 @@ Without a limit, an unreachable node would delay the attempts on the other nodes
 
 
 class Attempt(msgspec.Struct, frozen=True, gc=False):
-    """The address and timing of the next connection attempt."""
-
     address: Address
     wait_ms: int
     timeout_factor: int
@@ -100,7 +98,6 @@ class NodeFailover:
 
     @property
     def has_choice(self) -> bool:
-        """Whether there is more than one address."""
         return len(self._order) > 1
 
     @property
@@ -139,7 +136,6 @@ class NodeFailover:
         self._order = sorted(order, key=lambda address: address in former)
 
     def next(self) -> Attempt:
-        """Return the next connection attempt."""
         return Attempt(self._order[self._at], self._wait_ms(), self._timeout_factor())
 
     def _wait_ms(self) -> int:
@@ -193,7 +189,6 @@ class NodeFailover:
         self._advance_from(self._order[self._at])
 
     def moved(self, address: Address) -> None:
-        """Record that the client is now connected to this address."""
         if address not in self._order:
             self._order.append(address)
         self._at = self._order.index(address)

@@ -34,9 +34,7 @@ class LoginConnection(Protocol):
 
     closed: asyncio.Future[str]
 
-    def start_request(self, kind: int, body: bytes = b"") -> asyncio.Future[bytes]:
-        """Send a request, and return a future for the response body."""
-        ...
+    def start_request(self, kind: int, body: bytes = b"") -> asyncio.Future[bytes]: ...
 
 
 class Login:

@@ -52,7 +52,6 @@ class NodeSearch:
         self._last_failed_at = 0.0
 
     def reset(self) -> None:
-        """Forget the failed searches."""
         self._failures = 0
 
     def backoff_s(self, current: NodeConnection) -> float:
@@ -125,7 +124,6 @@ class NodeSearch:
         return recommended + self._other_addresses(current)
 
     def _other_addresses(self, current: NodeConnection) -> list[Address]:
-        """Return all known addresses except the current one."""
         others = [address for address in self._failover.addresses if address != current.address]
         if not others:
             return []

@@ -8,11 +8,9 @@ An address may pass to another machine, so only a connection string with a finge
 A registry that was restored from another's backup can have the same fingerprint. The file thus
 counts only for a connection string that shares an address with it.
 
-Finds the registry through the node on a deployed program's own machine.
-
-A program learns of new members only while it runs. A monthly job may therefore start with the
-addresses of nodes that are all gone. A deploy uses the registry of the machine's node, if it has
-one, so that node can name the members.
+A program learns of new members only while it runs, so a monthly job may start with a file whose
+nodes are all gone too. A deploy uses the registry of the machine's node, if it has one, so
+``learn_from_own_node`` asks that node for the members.
 """
 
 from collections.abc import Iterable, Sequence

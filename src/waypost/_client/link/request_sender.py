@@ -79,8 +79,6 @@ class RequestRetryBudget:
 
 
 class RequestSender:
-    """Sends the requests of one client over its channel."""
-
     def __init__(self, channel: Channel, timeout_s: float) -> None:
         self._channel = channel
         self._timeout_s = timeout_s
@@ -91,7 +89,6 @@ class RequestSender:
         self._is_closed = True
 
     def check_open(self) -> None:
-        """Raise ``Unavailable`` if the client is closed."""
         if self._is_closed:
             raise Unavailable(CLOSED)
 

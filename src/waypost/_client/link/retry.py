@@ -44,7 +44,6 @@ class Retry:
         self.failures = 0
         """The number of consecutive failures."""
         self.error: WaypostError | None = None
-        """The most recent failure."""
         self._work = work
         self._leave = leave
         self._random = random
@@ -54,7 +53,6 @@ class Retry:
 
     @property
     def is_scheduled(self) -> bool:
-        """Whether a retry is scheduled."""
         return self._timer is not None
 
     def later(self, error: WaypostError) -> None:
@@ -65,13 +63,11 @@ class Retry:
             self._timer = loop.call_later(wait_ms / 1000, self._run_retry)
 
     def cancel(self) -> None:
-        """Cancel the scheduled retry, if any."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def succeeded(self) -> None:
-        """Reset the failure count."""
         self.failures = 0
         self.error = None
 

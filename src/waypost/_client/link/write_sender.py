@@ -59,7 +59,6 @@ class WriteBatch(Generic[_T]):
 
     def __init__(self, number: int, batch_id: int, body: bytes, tags: list[_T]) -> None:
         self.number = number
-        """The sequence number of this batch, starting at 0."""
         self.id = batch_id
         self.body = body
         self.tags = tags
@@ -81,8 +80,8 @@ class WriteWindow(Generic[_T]):
     range. Further commands are queued, and form a larger batch once there is room.
 
     Invariants: ``_in_flight`` is ordered by id, and at most ``WRITES_PER_CLIENT`` batches have been
-    created starting with its first entry. Each command has an opaque tag that the owner uses to
-    deliver the response. This class performs no I/O.
+    created starting with its first entry. Each command has an opaque tag, by which the sender finds
+    the receiver of its outcome. This class performs no I/O.
     """
 
     __slots__ = ("_in_flight", "_made", "_next_id", "_waiting")
@@ -116,7 +115,6 @@ class WriteWindow(Generic[_T]):
         self._waiting.append(_QueuedCommand(command, tag, cost))
 
     def find(self, batch_id: int) -> WriteBatch[_T] | None:
-        """Return the unacknowledged batch with this id, or None."""
         return self._in_flight.get(batch_id)
 
     def take(self) -> list[WriteBatch[_T]]:
@@ -294,7 +292,6 @@ class WriteSender:
     def _on_response(
         self, connection: NodeConnection, kind: int, batch_id: int, body: bytes
     ) -> None:
-        """Handle the response to a write."""
         batch = self._window.find(batch_id)
         if batch is None:
             return  # The batch was already acknowledged or abandoned.

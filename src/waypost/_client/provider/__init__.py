@@ -1,7 +1,19 @@
 """Registers instances and keeps them registered.
 
-``registration`` is the handle that a program gets, and ``session`` performs its operations.
-``desired_state`` holds a ``desired_instance`` for each registration, and computes without I/O the
-commands that ``command_sender`` sends. ``attachment`` ties the session to a connection, and
-``verification`` warns about an instance that the registry cannot reach.
+A client keeps the *desired state* of its instances: what it wants the registry to store. A command
+is *due* while the registry has not acknowledged the desired state of its instance. The client's
+session is *attached* once the node has accepted an ATTACH request on the current connection.
+Traffic on that connection then renews the lease.
+
+``Registry.register`` takes this path:
+
+1. ``registration`` validates the arguments, and waits for a connection.
+2. ``session`` adds the instance to the ``desired_state``, with the default host and id from
+   ``own_host``. A command is now due.
+3. ``command_sender`` attaches the session if necessary, and passes the command to the client's
+   ``WriteSender``. The outcome acknowledges the instance, which ends ``ClientSession.settle``.
+4. The program gets a ``Registration``. An update or a deregistration makes another command due.
+
+After a reconnect, the response to ATTACH lists the instances that the registry has. The commands of
+the missing ones are due again.
 """

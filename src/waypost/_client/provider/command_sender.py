@@ -1,21 +1,11 @@
-"""Sends the commands that register, update and deregister a client's instances.
+"""Attaches a client's session, sends its due commands, and handles their results.
 
-A command is *due* if the registry has not acknowledged the current state of its instance.
-``DesiredState`` builds those commands. This module sends them, and handles their results.
+An ATTACH request creates the session, changes its lease, or moves it to a new connection. The due
+commands follow without waiting for the response, so that the node can store both in one log entry.
 
-On each new connection, the client's session must first be *attached* to the connection with an
-ATTACH request. The due commands follow without waiting for the response, so that the node can store
-both in one log entry.
-
-Commands are normally sent in batches. A node *rejects* a whole batch if one of its commands is
+Commands are normally sent in batches. A node rejects a whole batch if one of its commands is
 malformed (``Invalid``) or not permitted (``Denied``). The commands are then sent one at a time, to
 find the one that caused the rejection.
-
-Tracks the lease of a client's session, and attaches the session to the current connection.
-
-The registry removes a session's instances when its lease ends. The client sends an ATTACH request
-to create the session, to change its lease, or to move it to a new connection. Once the node has
-accepted the request, the session is *attached*, and traffic on that connection renews the lease.
 """
 
 import asyncio
@@ -95,7 +85,6 @@ class SessionAttachment:
 
     @property
     def is_attached(self) -> bool:
-        """Whether the state is ATTACHED."""
         return self._is_attached
 
     def shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
@@ -178,12 +167,8 @@ class CommandSender:
     ) -> None:
         """Create a sender without a connection.
 
-        Args:
-            desired_state: The instances whose commands to send.
-            channel: The client's channel, which moves to another node if failures persist.
-            writes: The client's write sender, which packs the commands into batches.
-            on_attached: Receives the response to each successful ATTACH request.
-            on_progress: Is called if a command has an outcome, or a registration has ended.
+        ``on_attached`` receives the response to each successful ATTACH request. ``on_progress`` is
+        called if a command has an outcome, or a registration has ended.
         """
         self._desired_state = desired_state
         self._channel = channel
@@ -202,7 +187,6 @@ class CommandSender:
         writes.on_unattached = self._on_write_needs_attachment
 
         self._sends_singly = False
-        """Whether commands are currently sent one at a time instead of in batches."""
         self._sent_alone: Due | None = None
         """The latest command that was sent on its own, so that a rejection must be its fault."""
 
@@ -253,7 +237,6 @@ class CommandSender:
     # Results of commands
 
     def _on_write_done(self, due: Due, future: "asyncio.Future[Written]") -> None:
-        """Handle the end of the write that contained a command."""
         if future.cancelled():
             self._make_due_again(due, was_denied=False)
             return
@@ -358,7 +341,6 @@ class CommandSender:
             self.push()
 
     def _on_id_taken_over(self, by: wire.Holding) -> None:
-        """Handle the takeover of an instance's id by another process."""
         ended = self._desired_state.superseded(by)
         if ended is not None:
             _log_end(ended)

@@ -1,28 +1,12 @@
 """Tracks the instances that a client wants registered, and computes the commands to send.
 
-Each instance has a version that increases with every local change. The client also records the last
-version that the registry acknowledged. Whenever the two differ, a command is due, which means that
-it needs to be sent. If the registry no longer has an instance, its acknowledged version is reset.
-This one rule covers registration, updates, deregistration and recovery.
+Each instance has a version that increases with every local change. The client also notes the last
+version that the registry acknowledged. Whenever the two differ, a command is due. If the registry
+no longer has an instance, its acknowledged version is reset. This one rule covers registration,
+updates, deregistration and recovery.
 
-If the connection is lost, a command stays in flight and is resent with the same request id until a
-response arrives. Meanwhile, the client attaches its session to the new connection, and the registry
-returns the session's instances. If the response to the command is older than that list, the list
-takes precedence.
-
-The registry gives each registration of an id a higher *incarnation* number. If another process
-registers the same id, the instance with the lower number is *superseded*.
-
-Invariants:
-
-- At most one command per instance is in flight, so acknowledgments arrive in order.
-- An instance that was superseded by a newer incarnation is never registered again under that id.
-
-This module performs no I/O and reads no clock.
-
-One instance that a client wants registered, and how far its registration has come.
-
-``DesiredState`` owns these objects, and moves them between these states:
+An instance moves between these states. "left", "superseded" and "refused" are final, and all others
+are active.
 
     From                   To           When
     pending                registered   The registry acknowledges the instance.
@@ -30,11 +14,21 @@ One instance that a client wants registered, and how far its registration has co
     pending, registered    leaving      The provider deregisters the instance.
     pending, disabled      left         The provider deregisters it before anything was sent.
     leaving                left         The registry no longer has the instance.
-    any active state       superseded   Another process takes over the instance's id.
+    any active state       superseded   Another process registers the id with a higher incarnation.
     any active state       refused      The registry rejects a command permanently.
     any active state       left         The client is closed.
 
-The states "left", "superseded" and "refused" are final. All others are active.
+If the connection is lost, a command stays in flight and is resent with the same request id until a
+response arrives. Meanwhile, the client attaches its session to the new connection, and the registry
+returns the session's instances. If the response to the command is older than that list, the list
+takes precedence.
+
+Invariants:
+
+- At most one command per instance is in flight, so acknowledgments arrive in order.
+- An instance that was superseded by a newer incarnation is never registered again under that id.
+
+This module performs no I/O and reads no clock.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -114,11 +108,7 @@ class DesiredInstance:
     ) -> None:
         # What the registry should store
         self.instance = instance
-        """The instance to register.
-
-        Its *incarnation* is a number that the registry increases with each new registration of the
-        id. It is 0 until the registry has assigned it.
-        """
+        """The instance to register. Its incarnation is 0 until the registry has assigned one."""
         self.session = session
         """The session that keeps the instance registered, or "" for a permanent instance."""
         self.checks = checks
@@ -144,7 +134,6 @@ class DesiredInstance:
 
         # The progress of sending. A command is due while ``version`` exceeds ``acknowledged``.
         self.version = 1
-        """A counter that increases with every local change."""
         self.acknowledged = 0
         """The last ``version`` that the registry has stored, or 0 if it may lack the instance."""
         self.in_flight: Due | None = None
@@ -176,7 +165,6 @@ class DesiredInstance:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the registration has reached a final state."""
         return self.state in ("left", "superseded", "refused")
 
     @property
@@ -223,8 +211,6 @@ class NextStep(Enum):
 
 
 class DesiredState:
-    """The desired state of all instances of one client."""
-
     __slots__ = ("__weakref__", "_instances")
 
     def __init__(self) -> None:
@@ -335,7 +321,6 @@ class DesiredState:
 
     @property
     def is_busy(self) -> bool:
-        """Whether any command is in flight."""
         return any(desired.in_flight is not None for desired in self._instances.values())
 
     def take_due(self, limit: int | None = None) -> list[Due]:

@@ -1,22 +1,7 @@
 """The client's session, which keeps its instances registered.
 
 Each client has one session, whose lease and grace period are the shortest that any registration
-requested. An instance goes through these steps:
-
-1. ``begin`` adds it to the ``DesiredState``, as "pending". Each later change increases the
-   instance's ``version``.
-2. ``CommandSender`` sends the latest version to the registry, and records it as ``acknowledged``
-   once the registry has stored it. ``settle`` waits for that.
-3. ``leave`` makes the instance "leaving", and the acknowledgment of its removal makes it "left".
-
-On each new connection, the session is *attached* to the connection with an ATTACH request. The
-response lists the instances that the registry has, and the session registers any missing ones
-again.
-
-Warns a provider if other machines probably cannot reach an instance that it has registered.
-
-After a registration, the client sends a VERIFY request, which asks the node to connect to the
-instance's address. The result only leads to a warning in the log, and never ends the registration.
+requested.
 """
 
 import asyncio
@@ -246,7 +231,6 @@ class ClientSession:
         return drained
 
     def leave(self, desired: DesiredInstance) -> None:
-        """Start deregistering an instance."""
         self.desired_state.leave(desired)
         self._notify_waiters()
         self._sender.push()
@@ -363,7 +347,6 @@ class ClientSession:
         self._sender.push()
 
     def disconnected(self) -> None:
-        """Stop sending commands until the next connection is established."""
         self._sender.disconnected()
         self._notify_waiters()
 

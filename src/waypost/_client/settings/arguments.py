@@ -47,7 +47,6 @@ _TYPES: Final = {
     "deadline": _Accepted((NoneType, *_NUMBER), "a number of seconds", "3600"),
     "max_stale": _Accepted(_NUMBER, "a number of seconds", "5"),
 }
-"""The accepted types of each scalar argument."""
 
 
 def validate_types(**arguments: object) -> None:
@@ -59,7 +58,6 @@ def validate_types(**arguments: object) -> None:
 
 
 def validate_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
-    """Raise ``Invalid`` unless an argument is one of ``choices``."""
     if value not in choices:
         raise Invalid(f"The {name} argument {none_of(str(value), choices)}", field=name)
 

@@ -1,27 +1,15 @@
 """The default namespace of a client, which turns the names in a program into full names.
 
-The first of these sources that has a namespace decides: an argument, ``$WAYPOST_NAMESPACE``, the
-connection string, and the identity. Only a node knows the identity's namespace. Until the first
-connection, the client therefore uses the one that ``remembered_names`` has for the same credential.
-Without that, it uses ``UNKNOWN``, so that no cache entry matches. The first connection then
-corrects the views and the registrations.
+The first of these that has a namespace decides: an argument, ``$WAYPOST_NAMESPACE``, the connection
+string, and the identity. Only a node knows the identity's namespace. Until the first connection,
+the client therefore uses the one that ``RememberedNames`` has for the same credential. Without
+that, it uses ``UNKNOWN``, so that no cache entry matches. The first connection then corrects the
+views and the registrations.
 
 Invariants:
 
 - Nothing is sent to the registry before the namespace is final.
 - A final namespace never changes, because a running process must not move to another environment.
-
-Stores the facts that a client needs to qualify names if it starts during an outage.
-
-All namespaces share the files of ``service_cache``, which are stored under full names. To find its
-services there, a client must know the default namespace of its credential. One more file per
-registry therefore has the default namespace of each credential.
-
-The file is written before any service. While the registry has no namespaces, every credential can
-use the cache, even a new token without an entry. The entries are written all the same, so that they
-exist when the registry gets its first namespace.
-
-The file also has the name of the registry's site, unless other sites are linked to it.
 """
 
 import os
@@ -78,7 +66,16 @@ _decode: Final = msgspec.msgpack.Decoder(_Content).decode
 
 
 class RememberedNames:
-    """The file of one registry. Without a path, nothing is remembered."""
+    """The file that lets a client qualify names if it starts during an outage.
+
+    All namespaces share the files of ``service_cache``, which are stored under full names. One more
+    file per registry therefore has the default namespace of each credential. It also has the name
+    of the registry's site, unless other sites are linked to it. Without a path, nothing is stored.
+
+    The file is written before any service. While the registry has no namespaces, every credential
+    can use the cache, even a new token without an entry. The entries are written all the same, so
+    that they exist when the registry gets its first namespace.
+    """
 
     def __init__(self, path: Path | None) -> None:
         self._path = path

@@ -42,8 +42,6 @@ The timeout is short so that a request has time to try several nodes.
 
 
 class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The addresses, timeouts and cache settings of a client."""
-
     addresses: tuple[Address, ...]
     registry: ConnectionString | None = None
     """The parsed connection string, including the token if there is one."""
@@ -64,7 +62,6 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     namespace: str | None = ""
     """The default namespace, "" for none, or None to use the namespace of the identity."""
     namespace_source: NamespaceSource = "argument"
-    """Where the value of ``namespace`` came from."""
 
     @property
     def needs_registration(self) -> bool:
