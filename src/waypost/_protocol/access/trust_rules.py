@@ -15,7 +15,7 @@ owner of an older rule's source could take over a newer rule's logins by publish
 A *precedent* prevents this. Suppose that the rules A and B match a JWT, that A is older, and that
 only B has the signing key. B gets the login, and records a precedent over A for this key. Later
 JWTs with this key still go to B, even if A has obtained the key by then. The server's module
-``rule_choice`` creates and applies the precedents.
+The server's ``trusted_issuers`` creates and applies the precedents.
 
 Reject trust rules that are malformed, or that would let strangers log in.
 
