@@ -68,7 +68,7 @@ _ENDED_BY_CALLER: Final = Return(ENDED_BY_CALLER)
 
 
 class BalancedCall(CallAdapter[_R]):
-    """One call, whose response has the type ``_R``. ``loops`` or the proxy runs it.
+    """One call, whose response has the type ``_R``. A loop or the proxy runs it.
 
     A subclass for each client library implements the methods of ``CallAdapter``.
 
@@ -151,14 +151,15 @@ class BalancedCall(CallAdapter[_R]):
         # A level of 0 is unset. The access log does not inherit the level of the root logger.
         wants_access_log = access_log.stderr_format or 0 < access_log.logger.level <= INFO
         if wants_report or wants_access_log:
-            recorder = CallRecorder()
+            report = None
+            entry = None
             if wants_report:
-                recorder.report = CallReport(
+                report = CallReport(
                     service.name, settings=dict(settings.values), sources=dict(settings.sources)
                 )
             if wants_access_log:
-                recorder.entry = access_log.AccessEntry(service.name, *self.method_and_target())
-            self._recorder = recorder
+                entry = access_log.AccessEntry(service.name, *self.method_and_target())
+            self._recorder = CallRecorder(report, entry)
 
     # The steps
 

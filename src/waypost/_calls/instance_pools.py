@@ -16,7 +16,7 @@ A pool is closed for one of these reasons, but never while it has a call in flig
 1. Its instance is draining or gone.
 2. It has not been used for ``UNUSED_S``.
 3. Its service has more pools than ``POOLS_BASE`` plus twice its recent peak of calls in flight.
-4. The client has more connections than the process allows it (see ``connection_budget``).
+4. The client has more connections than the process allows it (see ``ConnectionBudget``).
 
 Reasons 2 to 4 leave each service at least ``POOLS_MIN`` pools. A client closes only its own pools,
 and only during its calls, because the pools may belong to an event loop.

@@ -110,9 +110,9 @@ class CallRecorder:
         entry: The entry for the access log, or None if that log is off.
     """
 
-    def __init__(self) -> None:
-        self.report: CallReport | None = None
-        self.entry: AccessEntry | None = None
+    def __init__(self, report: CallReport | None, entry: AccessEntry | None) -> None:
+        self.report = report
+        self.entry = entry
 
     def note_failed_pick(self, service: LiveService, error_name: str) -> None:
         if self.report is not None:

@@ -276,16 +276,18 @@ class ReusableTls(Connection):
 class _Use(asyncio.Transport):
     """The transport of one use. Once it is detached, it has no access to the TLS connection."""
 
-    def __init__(self, owner: ReusableTls, tls: TlsTransport, protocol: asyncio.Protocol) -> None:
+    def __init__(
+        self, connection: ReusableTls, tls: TlsTransport, protocol: asyncio.Protocol
+    ) -> None:
         self.protocol = protocol
-        self._owner: ReusableTls | None = owner
+        self._connection: ReusableTls | None = connection
         self._tls: TlsTransport | None = tls
         self._tcp: asyncio.Transport | None = tls.get_extra_info(TCP_TRANSPORT)
         """The transport below ``_tls``. ``is_closing`` asks it directly, which saves a call."""
         self._can_write = True
 
     def detach(self) -> None:
-        self._owner = None
+        self._connection = None
         self._tls = None
         self._tcp = None
 
@@ -300,17 +302,17 @@ class _Use(asyncio.Transport):
 
     def write_eof(self) -> None:
         self._can_write = False
-        if self._owner is not None:
-            self._owner.end_output()
+        if self._connection is not None:
+            self._connection.end_output()
 
     def can_write_eof(self) -> bool:
         return True
 
     def close(self) -> None:
-        owner = self._owner
-        if owner is not None and not self.is_closing():
-            owner.detach_use()
-            owner.end_output()
+        connection = self._connection
+        if connection is not None and not self.is_closing():
+            connection.detach_use()
+            connection.end_output()
 
     def abort(self) -> None:
         if self._tls is not None:

@@ -102,9 +102,9 @@ class Tunnel:
     def observe(self, client: TunnelEnd, server: TunnelEnd, /) -> None:
         """Look at the new input and the state of both ends, before they are passed on."""
 
-    def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:
+    def pass_end(self, origin: TunnelEnd, sink: TunnelEnd) -> None:
         """End a connection in the way in which the other one has ended."""
-        if source.is_broken:
+        if origin.is_broken:
             sink.reset()
         else:
             sink.close()
@@ -112,18 +112,18 @@ class Tunnel:
     def copy(self) -> None:
         """Write the input of each end to the other end, and then pass on how it has ended."""
         self.observe(self._client, self._server)
-        for source, sink in (self._client, self._server), (self._server, self._client):
-            if data := source.input:
-                source.input = b""
+        for origin, sink in (self._client, self._server), (self._server, self._client):
+            if data := origin.input:
+                origin.input = b""
                 sink.write(data)
-            if source.is_reading == sink.is_full:
-                source.set_reading(not sink.is_full)
+            if origin.is_reading == sink.is_full:
+                origin.set_reading(not sink.is_full)
 
             if sink.transport.is_closing():
                 continue
-            if source.is_broken or source.is_lost:
-                self.pass_end(source, sink)
-            elif source.has_eof:
+            if origin.is_broken or origin.is_lost:
+                self.pass_end(origin, sink)
+            elif origin.has_eof:
                 if not sink.has_eof and sink.transport.can_write_eof():
                     sink.write_eof()
                 else:

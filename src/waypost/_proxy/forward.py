@@ -350,7 +350,7 @@ class Attempt:
         sent_s: The time at which the latest part of the request was sent.
         has_whole_response: Whether the whole response has arrived.
         error: The reason why the stream has failed.
-        open_body: The balancer's record of an accepted response that is still in progress.
+        open_body: Takes the outcome of an accepted response that is still in progress.
         tunnel: The tunnel that has taken over both connections after an upgrade.
     """
 

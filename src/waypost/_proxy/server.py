@@ -28,8 +28,9 @@ _HAS_FAILED: Final = "The proxy has failed. Start the command again, and report 
 class Proxy:
     """A context manager that serves upstreams on a thread of its own.
 
-    The thread keeps heavy traffic from delaying the heartbeats or the signals of ``waypost run``. It
-    also lets the proxy use uvloop, which does not allow the SIGCHLD handler that the main thread needs.
+    The thread keeps heavy traffic from delaying the heartbeats or the signals of ``waypost run``.
+    It also lets the proxy use uvloop, which does not allow the SIGCHLD handler that the main thread
+    needs.
     """
 
     def __init__(

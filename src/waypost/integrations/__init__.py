@@ -1,12 +1,12 @@
 """Integrations with HTTP clients, web servers and other libraries, one module or package each.
 
-A client library has an adapter for ``_calls``, and a server has a hook for ``_lifecycle``. A program
-either uses those in its code, or gets them from a *patch*, which changes the library itself:
+A client library has an adapter for ``_calls``, and a server has a hook for ``_lifecycle``. A
+program either uses those in its code, or gets them from a *patch*, which changes the library:
 
 1. ``waypost run`` or ``waypost.instrument`` calls ``_instrument``, and ``_patches`` then installs
    each patch when the program imports its library.
-2. A library's ``_client_patch`` passes the requests for hosts under ".waypost" to its adapter, which
-   subclasses ``BalancedCall``. For httpx, that is ``_transports`` and then ``_call``.
+2. A library's ``_client_patch`` passes the requests for hosts under ".waypost" to its adapter,
+   which subclasses ``BalancedCall``. For httpx, that is ``_transports`` and then ``_call``.
 3. A ``_server_patch``, or a module in ``_servers``, adds the hooks to the server's application.
 
 Nothing is imported here, because each module needs its own library.

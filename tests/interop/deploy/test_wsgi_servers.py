@@ -229,7 +229,7 @@ async def test_script_that_imports_the_application_is_silent() -> None:
     script = """
 import os, time, waypost
 from waypost.integrations._servers import declared
-looks, look = [], other.listeners_of
+looks, look = [], declared.listeners_of
 declared.WARN_S, declared.listeners_of = 0, lambda pids: looks.append(None) or look(pids)
 waypost.wsgi.registered(print, "orders")
 while len(looks) < 3:

@@ -37,8 +37,7 @@ def status(code: int, *more: Header) -> list[Header]:
 
 def pass_a_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = grpc_call.monotonic()
-    for module in grpc_call, grpc_call:
-        monkeypatch.setattr(module, "monotonic", lambda: now_s + 60)
+    monkeypatch.setattr(grpc_call, "monotonic", lambda: now_s + 60)
 
 
 class Received:

@@ -18,7 +18,7 @@ from waypost._net.reusable_tls import ReusableTls
 from waypost._net.tunnel import TunnelEnd
 from waypost._protocol.access.mutual_tls import LIFETIME_S, SPARE_S
 from waypost._proxy.errors import ProxyError
-from waypost._proxy.inbound import caller as tls_caller
+from waypost._proxy.inbound import caller as inbound_caller
 from waypost._proxy.inbound.entrance import AdmittedEnd
 from waypost._proxy.outbound import dialer
 
@@ -181,7 +181,7 @@ async def test_spare_with_an_expired_certificate_is_not_used(pair: ProxyPair) ->
     assert inbound.transport.is_closing()
 
 
-@pytest.mark.parametrize("side", [dialer, tls_caller], ids=["outbound", "inbound"])
+@pytest.mark.parametrize("side", [dialer, inbound_caller], ids=["outbound", "inbound"])
 async def test_spares_are_bounded(
     pair: ProxyPair, monkeypatch: pytest.MonkeyPatch, side: object
 ) -> None:

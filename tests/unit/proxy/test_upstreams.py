@@ -3,8 +3,8 @@
 import pytest
 
 from tests.support.ports import free_port
-from waypost._proxy.outbound import upstreams as drivers
 from waypost._proxy.outbound.upstreams import (
+    _USUAL_PORTS,
     loopback_exemptions,
     open_fixed,
     open_in_pair,
@@ -123,7 +123,7 @@ def test_port_in_its_own_variable_gets_the_warning() -> None:
 
 def test_fixed_port_gets_the_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     port = free_port()
-    monkeypatch.setitem(drivers._USUAL_PORTS, port, "kafka")  # The real port may be in use.
+    monkeypatch.setitem(_USUAL_PORTS, port, "kafka")  # The real port may be in use.
 
     upstream = open_fixed(f"tcp://events:{port}")
     for listener in upstream.sockets:

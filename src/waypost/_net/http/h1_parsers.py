@@ -374,7 +374,7 @@ class ResponseReader:
 
         A lenient reader accepts common mistakes, and returns a head even if a header is malformed.
         Use it only for a connection that carries one response, which is not forwarded.
-        Its owner must limit the size of the head.
+        The caller must limit the size of the head.
         """
         collector = PartCollector[Http1Response](fields_max=inf if is_lenient else FIELDS_MAX)
         self._collector = collector

@@ -66,7 +66,7 @@ _MESSAGE_BYTES_MAX: Final = 2_048
 _SHORTENED_NOTE: Final = b" (Waypost's proxy has shortened this text, because it was too long.)"
 
 
-def without_long_strings(block: bytes) -> bytes:
+def _without_long_strings(block: bytes) -> bytes:
     """Replace the long strings of a header block, or raise ``IndexError`` if it is invalid."""
     parts = list[bytes]()
     copied_until = 0  # The position up to which ``parts`` covers the block.
@@ -274,7 +274,7 @@ def _replace_long_strings(frames: bytes) -> bytes | None:
 
     try:
         block = _join_block(frames)
-        shorter = without_long_strings(block)
+        shorter = _without_long_strings(block)
     except IndexError:  # The block is invalid.
         return None
     if len(shorter) >= len(block):

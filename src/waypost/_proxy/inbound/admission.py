@@ -73,47 +73,6 @@ _Key = tuple[str, str]
 """A caller's name and stamp, or the address and an empty stamp for a plaintext caller."""
 
 
-class RecentCallers:
-    def __init__(
-        self, verdict_on: Callable[[Peer], Verdict], *, on_new_caller: Callable[[], None]
-    ) -> None:
-        """Start empty. ``on_new_caller`` is called for a new caller, unless it displaces one."""
-        self._verdict_on = verdict_on
-        self._on_new_caller = on_new_caller
-        self._identities: dict[_Key, _Seen] = {}
-        """The callers with a certificate, the oldest first."""
-        self._addresses: dict[_Key, _Seen] = {}
-        """The plaintext callers, the oldest first."""
-
-    def add(self, peer: Peer) -> None:
-        seen = self._identities if peer.name else self._addresses
-        seen_max = _IDENTITIES_MAX if peer.name else _ADDRESSES_MAX
-        key = (peer.name or peer.address, peer.stamp)
-
-        if key in seen:
-            del seen[key]  # The caller moves to the end, as the newest.
-        elif len(seen) >= seen_max:
-            del seen[_least_important(seen)]
-        else:
-            self._on_new_caller()
-        seen[key] = _Seen(monotonic(), was_verified=self._verdict_on(peer) == "verified")
-
-    def report(self, connected_within_s: float) -> tuple[ReportedCaller, ...]:
-        """Return the callers of the last ``REMEMBERED_S``, with the time since each was seen.
-
-        That time is 0 if it is below ``connected_within_s``. The proxy adds the caller of each open
-        connection again every second, so a connected caller always gets 0.
-        """
-        now_s = monotonic()
-        callers: list[ReportedCaller] = []
-        for (name, stamp), seen in (self._identities | self._addresses).items():
-            age_s = now_s - seen.at_s
-            if age_s < REMEMBERED_S:
-                ago_s = 0 if age_s < connected_within_s else ceil(age_s)
-                callers.append(ReportedCaller(name, stamp, seen.was_verified, ago_s=ago_s))
-        return tuple(callers)
-
-
 def _least_important(seen: dict[_Key, _Seen]) -> _Key:
     """Return the caller to forget, which is the oldest verified one, or else the oldest.
 
@@ -125,44 +84,12 @@ def _least_important(seen: dict[_Key, _Seen]) -> _Key:
     return next(iter(seen))
 
 
-class _AdmissionFile:
-    """The copy of an admission in the disk cache."""
-
-    def __init__(self, core: ConsumerCore) -> None:
-        self._cache = CredentialCache(core.options, core.cache, ".admission")
-        self._saved_connection: object = None
-        """The connection to the registry at the time of the latest write."""
-        self._saved_s = -inf
-        """The wall-clock time of that write."""
-
-    def load(self, service: ServiceName) -> Admission | None:
-        try:
-            return decode_admission(self._cache.read(service))
-        except UNDECODABLE:
-            return None
-
-    def needs_renewal(self, connection: object) -> bool:
-        """Return True if even an unchanged admission must be saved again.
-
-        A new connection may have a new credential, for which the cache has no file yet. The cache
-        also deletes old files, so the file must be renewed from time to time.
-        """
-        is_recent = 0 <= time() - self._saved_s < RENEW_S
-        return self._saved_connection is not connection or not is_recent
-
-    def save(self, service: ServiceName, admission: Admission | None, connection: object) -> None:
-        self._saved_connection = connection
-        self._saved_s = time()
-        self._cache.write(service, wire.encode(admission))
-
-
 class Authorizer:
     """The admission of one service, and the callers that have been seen.
 
     Attributes:
         admission: The latest admission, or None before the first one.
         error: The error of the latest poll, or None if it has succeeded.
-        recent_callers: The callers that the next poll reports.
         is_settled: An event that is set after the first poll, even if that has failed.
         instance: The id and the incarnation of the instance, once it is registered.
         bypasses: The ports on which other machines can reach the program without the proxy.
@@ -188,8 +115,12 @@ class Authorizer:
         self._expects_enforcement = expects_enforcement
         self._logged_is_enforced: bool | None = None
 
-        self._file = _AdmissionFile(core)
-        self.admission = self._file.load(self.full_name)
+        self._cache = CredentialCache(core.options, core.cache, ".admission")
+        self._saved_connection: object = None
+        """The connection to the registry at the time of the latest write to the cache."""
+        self._saved_s = -inf
+        """The wall-clock time of that write."""
+        self.admission = self._load()
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
 
@@ -200,7 +131,10 @@ class Authorizer:
         self._have_waited: set[tuple[str, str]] = set()
         """The names and stamps that have waited for a poll since the admission changed."""
 
-        self.recent_callers = RecentCallers(self.verdict_on, on_new_caller=self.poll_now)
+        self._identities: dict[_Key, _Seen] = {}
+        """The recent callers with a certificate, the oldest first."""
+        self._addresses: dict[_Key, _Seen] = {}
+        """The recent plaintext callers, the oldest first."""
         self.instance: tuple[InstanceId, int] = "", 0
         self.bypasses: tuple[int, ...] = ()
         self.is_open_to_neighbors = False
@@ -208,6 +142,12 @@ class Authorizer:
     @property
     def full_name(self) -> ServiceName:
         return self._core.namespace.full_name(self._service)
+
+    def _load(self) -> Admission | None:
+        try:
+            return decode_admission(self._cache.read(self.full_name))
+        except UNDECODABLE:
+            return None
 
     def admits(self, peer: Peer) -> bool:
         admission = self.admission
@@ -221,6 +161,19 @@ class Authorizer:
         if is_current(stamps, peer.name, peer.stamp):
             return "verified"
         return "revoked" if peer.identity in stamps else "no grant"
+
+    def note_caller(self, peer: Peer) -> None:
+        """Record that a caller has a connection now. Report a new one, unless it displaces one."""
+        seen = self._identities if peer.name else self._addresses
+        seen_max = _IDENTITIES_MAX if peer.name else _ADDRESSES_MAX
+        key = (peer.name or peer.address, peer.stamp)
+        if key in seen:
+            del seen[key]  # The caller moves to the end, as the newest.
+        elif len(seen) >= seen_max:
+            del seen[_least_important(seen)]
+        else:
+            self.poll_now()
+        seen[key] = _Seen(monotonic(), was_verified=self.verdict_on(peer) == "verified")
 
     async def refresh_for(self, peer: Peer) -> None:
         """Wait briefly for a poll, because a caller may be newer than the admission.
@@ -281,9 +234,23 @@ class Authorizer:
         else:
             log.announce(f"{about} is not enforced, so anyone can call it.")
 
+    def _recent_callers(self) -> tuple[ReportedCaller, ...]:
+        """Return the callers of the last ``REMEMBERED_S``, with the time since each was seen.
+
+        That time is 0 if it is below ``POLL_S``. The proxy notes the caller of each open connection
+        again every second, so a connected caller always gets 0.
+        """
+        now_s = monotonic()
+        callers: list[ReportedCaller] = []
+        for (name, stamp), seen in (self._identities | self._addresses).items():
+            age_s = now_s - seen.at_s
+            if age_s < REMEMBERED_S:
+                ago_s = 0 if age_s < POLL_S else ceil(age_s)
+                callers.append(ReportedCaller(name, stamp, seen.was_verified, ago_s=ago_s))
+        return tuple(callers)
+
     def _report(self, certificate_age_s: int) -> InboundReport:
         admission = self.admission
-        callers = self.recent_callers.report(connected_within_s=POLL_S)
         instance_id, incarnation = self.instance
         return InboundReport(
             service=self.full_name,
@@ -292,7 +259,7 @@ class Authorizer:
             incarnation=incarnation,
             enforced_at=admission.enforced_at if admission else 0,
             expects_enforcement=self._expects_enforcement,
-            callers=callers,
+            callers=self._recent_callers(),
             bypasses=self.bypasses,
             certificate_age_s=certificate_age_s,
             is_open_to_neighbors=self.is_open_to_neighbors,
@@ -310,5 +277,10 @@ class Authorizer:
             self._on_change()
             self.poll_now()  # The next report confirms the admission.
 
-        if new_admission is not None or self._file.needs_renewal(connection):
-            self._file.save(self.full_name, self.admission, connection)
+        # Even an unchanged admission must be saved again. A new connection may have a new
+        # credential, for which the cache has no file yet, and the cache deletes old files.
+        is_saved = self._saved_connection is connection and 0 <= time() - self._saved_s < RENEW_S
+        if new_admission is not None or not is_saved:
+            self._saved_connection = connection
+            self._saved_s = time()
+            self._cache.write(self.full_name, wire.encode(self.admission))

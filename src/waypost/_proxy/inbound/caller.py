@@ -1,6 +1,6 @@
 """A new connection to the inbound proxy, whose first bytes decide between TLS and plaintext.
 
-A caller that begins with a TLS hello goes to ``serve_tls``. If it is an outbound proxy, the TLS
+A caller that begins with a TLS hello goes to ``_serve_tls``. If it is an outbound proxy, the TLS
 connection then carries one use after another (``FromOutboundProxy``). A plaintext caller is served
 in one of three ways:
 
@@ -111,7 +111,7 @@ def _shortened(head: bytes) -> bytes:
     return request_line + newline + b"-" + headers[-2:]
 
 
-async def serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, address: str) -> None:
+async def _serve_tls(entrance: Entrance, program: Program, tcp: TunnelEnd, address: str) -> None:
     """Complete the TLS handshake that ``tcp.input`` begins, and then admit or deny the caller."""
     try:
         async with asyncio.timeout(HANDSHAKE_S):
@@ -157,7 +157,7 @@ async def _admit(
     authorizer = entrance.authorizer
     if not authorizer.admits(peer):
         await authorizer.refresh_for(peer)  # The caller may have just been granted access.
-    authorizer.recent_callers.add(peer)
+    authorizer.note_caller(peer)
 
     if not authorizer.admits(peer):
         entrance.deny(caller, peer, protocol)
@@ -297,7 +297,7 @@ class InboundCaller(AdmittedEnd):
         assert self.peer is not None
         self._pending_report = "none"
         self.is_reported = True
-        self._entrance.authorizer.recent_callers.add(self.peer)
+        self._entrance.authorizer.note_caller(self.peer)
 
     async def _wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
         """Read until the condition holds, the caller closes its side, or the time has passed."""
@@ -347,7 +347,7 @@ class InboundCaller(AdmittedEnd):
                 self.close()
             elif is_tls_hello(self.input):
                 self._close_to_program()
-                await serve_tls(entrance, self._program, self, address)
+                await _serve_tls(entrance, self._program, self, address)
             else:
                 await self._serve_plaintext(peer)
         finally:
@@ -388,7 +388,7 @@ class InboundCaller(AdmittedEnd):
         elif get and is_open_path:
             await self._fetch(peer, path, get["version"])
         else:
-            entrance.authorizer.recent_callers.add(peer)
+            entrance.authorizer.note_caller(peer)
             entrance.deny(self, peer, protocol_of(self.input))
 
     async def _run_probe(self, path: bytes) -> None:

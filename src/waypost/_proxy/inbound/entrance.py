@@ -305,8 +305,8 @@ class _LingeringTunnel(Tunnel):
     _lingers_until_s = inf
     """The time at which the discarding ends, even if the upload has not."""
 
-    def pass_end(self, source: TunnelEnd, sink: TunnelEnd) -> None:
-        """Close ``sink`` because ``source`` has ended, but let a caller finish its upload."""
+    def pass_end(self, origin: TunnelEnd, sink: TunnelEnd) -> None:
+        """Close ``sink`` because ``origin`` has ended, but let a caller finish its upload."""
         self._lingers_until_s = min(self._lingers_until_s, monotonic() + _LINGER_S_MAX)
         if self._timer is not None:
             self._timer.cancel()
@@ -314,12 +314,12 @@ class _LingeringTunnel(Tunnel):
         is_sink_the_caller = sink is not self._server
         caller_may_send = is_sink_the_caller and not sink.has_eof
         if not caller_may_send or monotonic() >= self._lingers_until_s:
-            super().pass_end(source, sink)
+            super().pass_end(origin, sink)
             return
 
         # The program has closed, and the caller may still be sending. Keep reading, and pass the
         # end on once the caller pauses.
-        program = source
+        program = origin
         caller = sink
         if not program.is_broken:
             caller.write_eof()

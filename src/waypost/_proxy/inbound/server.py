@@ -176,7 +176,7 @@ class InboundProxy:
     def _keep_reporting(self, caller: AdmittedEnd) -> None:
         """Keep a connected caller among the recent callers, which the registry is told about."""
         if caller.is_reported and caller.peer is not None:
-            self.authorizer.recent_callers.add(caller.peer)
+            self.authorizer.note_caller(caller.peer)
 
 
 def _closes_once_flushed(connection: Connection) -> bool:

@@ -102,7 +102,7 @@ class GrpcAttempt(Attempt):
             # The instance has cut the call short because of the deadline, whatever the status says.
             self.report_early_end(by="instance")
         else:
-            body.end_with(status.code, outcome_of(status))
+            body.end_with(status.code, _outcome_of(status))
 
     def break_off(self, error: StreamError) -> None:
         """End a broken response with a status in its trailers, if it can have trailers."""
@@ -110,7 +110,7 @@ class GrpcAttempt(Attempt):
         assert response is not None
         can_have_trailers = not (grpc.is_web(response) or b"content-length" in response.by_name)
         if can_have_trailers and grpc.is_grpc(response) and not self.has_whole_response:
-            why = deadline_error() if self.has_expired else stream_error(error)
+            why = _deadline_error() if self.has_expired else stream_error(error)
             trailers = self.forwarder.shown(why).grpc_status
             self.forwarder.caller.send(Part(is_last=True, trailers=trailers))
         super().break_off(error)
@@ -140,17 +140,17 @@ class WebAttempt(GrpcAttempt):
         return status or grpc.status_in(response.by_name)
 
 
-def pushback_of(status: grpc.Status) -> str | None:
+def _pushback_of(status: grpc.Status) -> str | None:
     """Return the trailer with which a server delays or forbids a retry, if it has sent one."""
     value = status.trailers.get(PUSHBACK.encode())
     return None if value is None else value.decode("latin-1")
 
 
-def outcome_of(status: grpc.Status) -> Outcome:
-    return outcome_of_grpc_status(status.code, status.message, pushback_of(status))
+def _outcome_of(status: grpc.Status) -> Outcome:
+    return outcome_of_grpc_status(status.code, status.message, _pushback_of(status))
 
 
-def deadline_error() -> ProxyError:
+def _deadline_error() -> ProxyError:
     return ProxyError(
         "http_response_timeout",
         "The call's deadline expired. Check the instance's load, or raise the caller's timeout.",
@@ -205,7 +205,7 @@ class GrpcCall(HttpCall):
         elif connect.TIMEOUT in request.by_name:
             timeout_s = connect.timeout_of(request)
         if timeout_s < SHORTEST_S:  # No attempt can be that short.
-            raise deadline_error()
+            raise _deadline_error()
 
         self._is_web = request.by_name[b"content-type"].startswith(_WEB_CONTENT_TYPES)
         super().__init__(port, pools, route, forwarder, local, names_proxy, timeout_s)
@@ -262,7 +262,7 @@ class GrpcCall(HttpCall):
             return super().after_response(started, attempt)
 
         # An error status has arrived together with the head, so the call may still be retried.
-        outcome = outcome_of(status)
+        outcome = _outcome_of(status)
         if attempt.has_expired and attempt.upload == "waits_for_caller":
             outcome = "client_error"  # The deadline has passed while the caller was still sending.
         elif self._was_misdirected(status) and self.forwarder.is_replayable:
@@ -287,7 +287,7 @@ class GrpcCall(HttpCall):
 
     def error_of(self, attempt: Attempt) -> ProxyError:
         assert isinstance(attempt, GrpcAttempt)
-        return deadline_error() if attempt.has_expired else super().error_of(attempt)
+        return _deadline_error() if attempt.has_expired else super().error_of(attempt)
 
     # The following methods tell ``BalancedCall`` what a ``_StatusError`` means.
 
@@ -304,7 +304,7 @@ class GrpcCall(HttpCall):
 
     def retry_at_s(self, error: Exception, /) -> float | None:
         assert isinstance(error, _StatusError)
-        return retry_time_s(pushback_of(error.status), monotonic())
+        return retry_time_s(_pushback_of(error.status), monotonic())
 
     def name_of(self, error: BaseException) -> str:
         return error.status.code if isinstance(error, _StatusError) else super().name_of(error)

@@ -125,13 +125,13 @@ class Hosts:
             raise _denial(f"the {header} {name!r}", host_to_allow=name or "'*'")
 
 
-def has_signed_host(request: Request) -> bool:
+def _has_signed_host(request: Request) -> bool:
     """Return True if the request has an AWS Signature Version 4, which always covers ``Host``."""
     is_signed = request.by_name.get(b"authorization", b"").startswith((b"AWS4-", b"GOOG4-"))
     return is_signed or _SIGNED_URL.search(request.target) is not None
 
 
-def through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) -> bytes:
+def _through_proxy(location: bytes, service: str, to: Destination, proxy: bytes) -> bytes:
     """Replace the host of a redirect with ``proxy``, if the redirect leads to the service."""
     if (url := _URL.fullmatch(location)) is None:
         return location
@@ -197,7 +197,7 @@ class HostRewriter:
         self._has_new_host = False
         """Whether the latest attempt was sent with the instance's name as its ``Host``."""
 
-        is_signed = bool(callers_host) and has_signed_host(request)
+        is_signed = bool(callers_host) and _has_signed_host(request)
         self._may_replace_host = names_proxy and not is_signed
 
         # WebSocket clients derive both headers from the URL, and servers check that they agree.
@@ -232,6 +232,6 @@ class HostRewriter:
             return
 
         proxy = self._callers_host or join_host_port(*proxy_address).encode()
-        new_location = through_proxy(location, service, to, proxy)
+        new_location = _through_proxy(location, service, to, proxy)
         if new_location != location:
             response.set(b"Location", new_location)

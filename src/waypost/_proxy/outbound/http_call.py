@@ -224,7 +224,7 @@ class HttpCall(ProxyCall[Attempt]):
     # Handling an attempt's result
 
     def _end_attempt(self, *, was_sent: bool) -> StartedCall:
-        """Stop waiting for the current attempt, and return it for the call to record its outcome."""
+        """Stop waiting for the current attempt, and return it so that it can be ended."""
         started = self.started
         self.started = None
         self.attempt = None

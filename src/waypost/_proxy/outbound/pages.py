@@ -125,13 +125,13 @@ def _tag(name: str) -> bytes:
     return b"%08x" % crc32(name.encode())
 
 
-def cookie_names(service: str) -> tuple[bytes, bytes]:
+def _cookie_names(service: str) -> tuple[bytes, bytes]:
     """Return the names of the cookies that a page and a redirect set."""
     name = COOKIE_PREFIX + _tag(service)
     return name, name + b"-next"
 
 
-def new_load_id() -> bytes:
+def _new_load_id() -> bytes:
     return token_hex(_LOAD_ID_BYTES).encode()
 
 
@@ -139,7 +139,7 @@ def cookie_value(version: str, load_id: bytes) -> bytes:
     return _tag(version) + b"." + load_id
 
 
-def load_in(cookie: bytes, versions: frozenset[str]) -> Load | None:
+def _load_in(cookie: bytes, versions: frozenset[str]) -> Load | None:
     """Parse a cookie. Return None if it names none of the versions that share the calls."""
     tag, _, rest = cookie.partition(b".")
     load_id, _, count = rest.partition(b".")
@@ -152,9 +152,9 @@ def load_in(cookie: bytes, versions: frozenset[str]) -> Load | None:
     return None
 
 
-def take_cookies(request: Request, service: str) -> dict[bytes, bytes]:
+def _take_cookies(request: Request, service: str) -> dict[bytes, bytes]:
     """Remove the proxy's cookies for a service from a request, and return them by name."""
-    names = cookie_names(service)
+    names = _cookie_names(service)
     taken: dict[bytes, bytes] = {}
     others: list[bytes] = []
     # HTTP/2 may have a field for each cookie, and ``by_name`` would join them with commas.
@@ -173,16 +173,16 @@ def take_cookies(request: Request, service: str) -> dict[bytes, bytes]:
     return taken
 
 
-def set_cookie(response: Response, name: bytes, value: bytes, seconds: int) -> None:
+def _set_cookie(response: Response, name: bytes, value: bytes, seconds: int) -> None:
     cookie = b"%s=%s; Path=/; Max-Age=%d; HttpOnly; SameSite=Lax" % (name, value, seconds)
     response.headers.append((b"Set-Cookie", cookie))  # ``set`` would remove the program's cookies.
 
 
-def expire_cookie(response: Response, name: bytes) -> None:
-    set_cookie(response, name, value=b"", seconds=0)
+def _expire_cookie(response: Response, name: bytes) -> None:
+    _set_cookie(response, name, value=b"", seconds=0)
 
 
-def purpose_of(request: Request) -> Purpose:
+def _purpose_of(request: Request) -> Purpose:
     """Return the purpose of a browser's request, or "other" for any other client's."""
     destination = request.by_name.get(b"sec-fetch-dest", b"empty")
     if destination == b"empty":
@@ -224,7 +224,7 @@ def _guess_purpose(request: Request) -> Purpose:
     return "page" if is_like_page else "other"
 
 
-def has_file_suffix(request: Request) -> bool:
+def _has_file_suffix(request: Request) -> bool:
     return request.target.partition(b"?")[0].lower().endswith(_CODE_SUFFIXES + _IMAGE_SUFFIXES)
 
 
@@ -244,7 +244,7 @@ def page_request_of(
     if _PAGE_HEADER in request.by_name:
         request.remove((_PAGE_HEADER,))
 
-    cookies = take_cookies(request, service.name)
+    cookies = _take_cookies(request, service.name)
     if not service.pool.is_between_versions and not cookies:
         return None
     return PageRequest(request, service, own_pages, cookies, uses_cookies=not has_key)
@@ -258,8 +258,8 @@ class PageRequest:
 
     Attributes:
         version: The version that the request follows, or None if the balancer picks one.
-        started_without_file: The record of the attempt whose version lacked the requested file, so
-            that another version was asked. It is None unless that has happened.
+        started_without_file: The attempt whose version lacked the requested file, so that another
+            version was asked. It is None unless that has happened.
     """
 
     def __init__(
@@ -277,7 +277,7 @@ class PageRequest:
         """
         pool = service.pool
         versions = pool.shared_versions
-        purpose = purpose_of(request)
+        purpose = _purpose_of(request)
         self._request = request
         self._purpose: Purpose = purpose
         self._own_pages = own_pages
@@ -285,7 +285,7 @@ class PageRequest:
         self._cookies = cookies
         self._versions = versions
         self._uses_cookies = uses_cookies
-        self._page_cookie, self._redirect_cookie = cookie_names(service.name)
+        self._page_cookie, self._redirect_cookie = _cookie_names(service.name)
         self.started_without_file: StartedCall | None = None
 
         self._load: Load | None
@@ -293,11 +293,11 @@ class PageRequest:
         if not uses_cookies:
             self._load = None
         elif purpose in _NAVIGATIONS and self._redirect_cookie in cookies:
-            self._load = load_in(cookies[self._redirect_cookie], versions)
+            self._load = _load_in(cookies[self._redirect_cookie], versions)
         elif purpose == "page":  # It begins a new page load.
             self._load = None
         else:
-            self._load = load_in(cookies.get(self._page_cookie, b""), versions)
+            self._load = _load_in(cookies.get(self._page_cookie, b""), versions)
             if self._load is not None:
                 own_pages.note_request(request)
             elif pool.old_version is not None and own_pages.claim(request):
@@ -387,7 +387,7 @@ class PageRequest:
         if response.status not in _FILE_STATUSES:
             return False
         if kind in _VAGUE_TYPES:
-            return self._purpose in _FILES or has_file_suffix(self._request)
+            return self._purpose in _FILES or _has_file_suffix(self._request)
         return kind.startswith(_FILE_TYPES)
 
     def _learn_from(self, response: Response) -> None:
@@ -400,7 +400,7 @@ class PageRequest:
         """Delete the proxy's cookies with a new page, since a rollback may revive their version."""
         if self._purpose == "page":
             for name in self._cookies:
-                expire_cookie(response, name)
+                _expire_cookie(response, name)
 
     def _mark_redirect(self, response: Response, version: str) -> None:
         """Keep the next navigation on this version, because others may lack the target URL."""
@@ -409,19 +409,19 @@ class PageRequest:
             self._end_redirects(response)
         elif self._uses_cookies:
             value = b"%s.%d" % (self._cookie_value(response, version), self._next_redirect)
-            set_cookie(response, self._redirect_cookie, value, _REDIRECT_COOKIE_S)
+            _set_cookie(response, self._redirect_cookie, value, _REDIRECT_COOKIE_S)
 
     def _end_redirects(self, response: Response) -> None:
         """Delete a redirect's cookie, so that the balancer picks the next page's version."""
         if self._redirect_cookie in self._cookies:
-            expire_cookie(response, self._redirect_cookie)
+            _expire_cookie(response, self._redirect_cookie)
 
     def _mark_page(self, response: Response, version: str) -> None:
         """Set the page's cookie. Forbid caching, because a cached page would set no cookie."""
         _forbid_caching(response)
         if self._uses_cookies:
             value = self._cookie_value(response, version)
-            set_cookie(response, self._page_cookie, value, _PAGE_COOKIE_S)
+            _set_cookie(response, self._page_cookie, value, _PAGE_COOKIE_S)
 
     def _cookie_value(self, response: Response, version: str) -> bytes:
         """Return the value that continues the current page load, or that begins a new one."""
@@ -430,7 +430,7 @@ class PageRequest:
         elif response.status >= 400:
             load_id = b""  # The load has failed, so its other requests cannot fail it again.
         else:
-            load_id = new_load_id()
+            load_id = _new_load_id()
         return cookie_value(version, load_id)
 
 

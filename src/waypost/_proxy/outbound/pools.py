@@ -82,13 +82,13 @@ class Pool(ABC):
 class Http1Pool(Pool):
     """The idle HTTP/1.1 connections to an instance, of which the newest is reused first.
 
-    A request is lost if it is sent while the server closes the connection. The pool therefore applies
-    three rules to an idle connection, which ``waypost._calls.reuse`` explains:
+    A request is lost if it is sent while the server closes the connection. The pool therefore
+    applies three rules to an idle connection, which ``waypost._calls.reuse`` explains:
 
     1. With ``checks_age``, it closes a connection whose keep-alive timeout may be expiring.
     2. It closes a connection after a chunked response, if the server is distrusted.
-    3. After an event stream, it may have to watch the connection briefly. ``take`` cannot wait, so it
-       leaves such a connection to ``acquire``.
+    3. After an event stream, it may have to watch the connection briefly. ``take`` cannot wait, so
+       it leaves such a connection to ``acquire``.
     """
 
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:

@@ -3,7 +3,7 @@
 A reset interrupts whatever the connection carries, so it needs one of two firm reasons:
 
 - The instance is *wrong*, as after a failed health check or a rejected version (``why_wrong``).
-- The connection is *dead*. If the registry only suspects or removes an instance (``is_doubted``),
+- The connection is *dead*. If the registry only suspects or removes an instance (``_is_doubted``),
   it may just have lost contact with it, so the connection's packets must be unacknowledged too.
 
 In both cases, the connection stays open unless a new one would reach a healthy instance.
@@ -63,7 +63,7 @@ def why_wrong(
     return ""
 
 
-def is_doubted(connected: Instance, current: Record | None) -> bool:
+def _is_doubted(connected: Instance, current: Record | None) -> bool:
     """Return True if the registry has removed or moved an instance, or finds it unhealthy."""
     return (
         current is None
@@ -179,7 +179,7 @@ class Resetter:
         # A new instance may be a standby that has taken over, before the registry notices the
         # failure. After ``SILENCE_S``, the keepalive ends a connection to a dead machine anyway.
         has_newcomer = now_s - self._arrivals[service].latest_s < SILENCE_S
-        return has_newcomer or is_doubted(instance, record)
+        return has_newcomer or _is_doubted(instance, record)
 
     def _approve_and_log_reset(self, service: LiveService, instance: Instance, why: str) -> bool:
         """Return True, and log the reason, if a new connection would reach a healthy instance."""

@@ -86,7 +86,7 @@ _IN_QUERY: Final = re.compile(r"://[^?]*\?\S*=$")
 """Matches the text before a host that is only the value of a query parameter."""
 
 
-def refuse_unusable(scheme: str) -> None:
+def _refuse_unusable(scheme: str) -> None:
     """Raise ``Invalid`` for a scheme whose driver never connects to the address in the URL."""
     if scheme.endswith("+srv"):
         raise Invalid(
@@ -96,7 +96,7 @@ def refuse_unusable(scheme: str) -> None:
         )
 
 
-def bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> str:
+def _bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> str:
     """Return the warning for an upstream whose driver may leave the proxy, or "".
 
     Some drivers, such as Kafka's, ask the first server for the addresses of the others, and then
@@ -163,7 +163,7 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
         host = full_host_of(host)
     validate_host(host)
     scheme = match["scheme"] or "http"
-    refuse_unusable(scheme)
+    _refuse_unusable(scheme)
 
     port = int(match["port"])
     addresses = [address]
@@ -172,7 +172,7 @@ def open_fixed(text: str, address: str = LOOPBACK) -> Upstream:
         addresses.append("::1")
     sockets = [_listen(local_address, port) for local_address in addresses]
     return Upstream(
-        scheme, host, port=None, sockets=sockets, warning=bypass_warning(scheme, host, port)
+        scheme, host, port=None, sockets=sockets, warning=_bypass_warning(scheme, host, port)
     )
 
 
@@ -214,7 +214,7 @@ def _open_address(match: re.Match[str], value: str, local_port: int) -> Upstream
     host = match["host"].lower()
     validate_host(host)
 
-    warning = bypass_warning(scheme, host, port, value)
+    warning = _bypass_warning(scheme, host, port, value)
     return Upstream(scheme, host, port, [_listen(LOOPBACK, local_port)], warning)
 
 
@@ -246,11 +246,11 @@ def open_in_pair(
     host = match["host"].lower()
     validate_host(host)
     scheme = (match["scheme"] or "").lower()
-    refuse_unusable(scheme)
+    _refuse_unusable(scheme)
 
     port = int(env[port_name]) or None
     listener = _listen(LOOPBACK, next(local_ports))
-    upstream = Upstream(scheme, host, port, [listener], bypass_warning(scheme, host, port))
+    upstream = Upstream(scheme, host, port, [listener], _bypass_warning(scheme, host, port))
     return LOOPBACK, str(listener.getsockname()[1]), upstream
 
 
@@ -269,7 +269,7 @@ def _addresses_in(value: str) -> list[re.Match[str]]:
         # elsewhere and would not use the local one. A later host in a list is an exception.
         may_have_port = match["scheme"] or match["port"] or continues_list
         if may_have_port and not _IN_QUERY.search(before):
-            refuse_unusable((match["scheme"] or "").lower())
+            _refuse_unusable((match["scheme"] or "").lower())
             addresses.append(match)
     return addresses
 

@@ -44,7 +44,7 @@ class HookedApp(NamedTuple):
     hooks: list[Hook]
 
 
-def choose_hooks(library: str, app: Any, add_hook: Callable[[Any, Hook], Any]) -> HookedApp:
+def _choose_hooks(library: str, app: Any, add_hook: Callable[[Any, Hook], Any]) -> HookedApp:
     """Keep the hooks that an application has, and add automatic ones for the missing names."""
     hooks = _existing_hooks(app)
     for name in automatic:
@@ -102,16 +102,15 @@ def _has_running_server(service: str) -> bool:
     return any(hook_key(observer.hook.name) == service for observer in observers)
 
 
-def wrap(owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function or a method of the module ``owner`` with a wrapper.
+def wrap(module: Any, path: str, wrapper: Callable[..., Any]) -> None:
+    """Replace a function or a method of a module with a wrapper.
 
     ``path`` is "function" or "Class.method". Each call becomes ``wrapper(original, self, args,
     kwargs)``. For a method, ``original`` is bound to ``self``. For a function, ``self`` is None.
     """
     class_name, _, name = path.rpartition(".")
-    if class_name:
-        owner = getattr(owner, class_name)
-    original = getattr(owner, name)
+    parent = getattr(module, class_name) if class_name else module
+    original = getattr(parent, name)
 
     def call(*args: Any, **kwargs: Any) -> Any:
         if class_name:
@@ -123,7 +122,7 @@ def wrap(owner: Any, path: str, wrapper: Callable[..., Any]) -> None:
         return await call(*args, **kwargs)
 
     replacement: Any = call_async if inspect.iscoroutinefunction(original) else call
-    setattr(owner, name, wraps(original, updated=())(replacement))
+    setattr(parent, name, wraps(original, updated=())(replacement))
 
 
 class ObservedRun:
@@ -148,7 +147,7 @@ class ObservedRun:
             add_hook: Returns an application with one more hook.
             addresses: The addresses that the server is configured with, if they are known.
         """
-        self.app, hooks = choose_hooks(library, app, add_hook)
+        self.app, hooks = _choose_hooks(library, app, add_hook)
 
         self.observers = list[Observer]()
         if not is_called_by_test_client():

@@ -133,11 +133,11 @@ class _UrllibCall(SyncCall[Any]):
         urllib passes ``host``, ``options`` and the ``timeout`` that ``send`` set on the request.
         """
 
-        def open_socket(_address: object, timeout_s: float | None, source: Any = None) -> Any:
+        def open_socket(_address: object, timeout_s: float | None, local: Any = None) -> Any:
             address = destination.host, destination.port
-            open_tcp = partial(socket.create_connection, address, timeout_s, source)
+            open_tcp = partial(socket.create_connection, address, timeout_s, local)
             if destination.mutual_tls:
-                return destination.mutual_tls.connect((address, source), open_tcp, timeout_s)
+                return destination.mutual_tls.connect((address, local), open_tcp, timeout_s)
             return open_tcp()
 
         # The certificate is verified for the connection's host.

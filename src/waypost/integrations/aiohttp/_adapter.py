@@ -61,13 +61,13 @@ last_failure: Final = ContextVar[Failure | None]("failed", default=None)
 """The task's last request and its connection error, until the task's next request to a service."""
 
 
-def prevent_repeat(request: ClientRequest, error: Exception) -> None:
+def _prevent_repeat(request: ClientRequest, error: Exception) -> None:
     """Remember a request's connection error, which the caller must then raise.
 
     After such an error, aiohttp repeats an idempotent request by running the middlewares again. A
     balanced call has already made its own retries, so that would exceed ``max_attempts``, or send a
     used-up generator as an empty body. The repetition is a new request object with the same
-    ``call_identity``, for which ``raise_if_repeat`` raises the error again.
+    ``call_identity``, for which ``_raise_if_repeat`` raises the error again.
     """
     if call_identity(request) is None:
         # A repetition could not be recognized. Prevent it by raising the base class of the
@@ -76,7 +76,7 @@ def prevent_repeat(request: ClientRequest, error: Exception) -> None:
     last_failure.set(Failure(request, error))
 
 
-def raise_if_repeat(request: ClientRequest, failure: Failure) -> None:
+def _raise_if_repeat(request: ClientRequest, failure: Failure) -> None:
     """Forget the last failure, and raise its error if ``request`` is aiohttp's repetition."""
     last_failure.set(None)
     is_new_object = request is not failure.request
@@ -84,7 +84,7 @@ def raise_if_repeat(request: ClientRequest, failure: Failure) -> None:
         raise failure.error
 
 
-def end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
+def _end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
     """End an attempt whose response has released its connection."""
     error = content.exception()
     if content.is_eof():
@@ -107,7 +107,7 @@ def end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
         body.complete()  # It may merely have stopped a stream that was still flowing.
 
 
-def set_location(response: Any, location: str) -> None:
+def _set_location(response: Any, location: str) -> None:
     """Replace the ``Location`` header, although aiohttp makes a response's headers read-only."""
     read_only = response.headers.__class__
     headers = response.headers.copy()
@@ -122,7 +122,7 @@ def _with_writable_headers(kind: type) -> type:
     return type(kind.__name__, (kind,), {"headers": None})
 
 
-async def read_ahead(response: ClientResponse) -> None:
+async def _read_ahead(response: ClientResponse) -> None:
     """Wait for the complete response body, if the body fits in the read buffer.
 
     This detects a truncated response while the request can still be retried.
@@ -171,7 +171,7 @@ class _Parser(SocketProxy):
         self._target.feed_eof()
 
 
-def follow_websocket(connection: Any, body: OpenBody) -> None:
+def _follow_websocket(connection: Any, body: OpenBody) -> None:
     """Follow a connection that ``ws_connect`` is about to turn into a WebSocket."""
     protocol = connection.protocol
     socket = OpenWebSocket(body)
@@ -222,17 +222,17 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
                     await route.catch_up()
 
         # aiohttp repeats a request after a connection error, but a call makes its own retries.
-        # ``prevent_repeat`` below remembers the error, so that the repetition fails here at once.
+        # ``_prevent_repeat`` below remembers the error, so that the repetition fails here at once.
         failure = last_failure.get()
         if failure is not None:
-            raise_if_repeat(request, failure)
+            _raise_if_repeat(request, failure)
 
         call = _AiohttpCall(router, route, request, handler)
         try:
             return await call.run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             if request.method in IDEMPOTENT_METHODS and call.tried:
-                prevent_repeat(request, error)
+                _prevent_repeat(request, error)
             raise
 
     return middleware
@@ -325,7 +325,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             self._restore_location(response, location, destination)
 
         if self.is_idempotent and not response.content.is_eof():
-            await read_ahead(response)
+            await _read_ahead(response)
         return response
 
     def _copy_request(self, destination: Destination) -> ClientRequest:
@@ -350,7 +350,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         if self.needs_tls and 300 <= response.status < 400:  # Prevent a downgrade.
             location = with_scheme(location, self._url.raw_host or "", "https")
         if location != response.headers[hdrs.LOCATION]:
-            set_location(response, location)
+            _set_location(response, location)
 
     async def _await_within_limit(
         self, sending: Awaitable[ClientResponse], attempt: Attempt
@@ -398,13 +398,13 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     def follow(self, response: ClientResponse, body: OpenBody) -> None:
         assert response.connection is not None
         if is_websocket(response.status, response.headers):
-            follow_websocket(response.connection, body)
+            _follow_websocket(response.connection, body)
             return
         # After status 101, the connection carries another protocol, whose lifetime is no latency.
         if response.status == 101:
             response.connection.add_callback(body.close)
         else:
-            response.connection.add_callback(partial(end_attempt, response.content, body))
+            response.connection.add_callback(partial(_end_attempt, response.content, body))
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))

@@ -105,7 +105,7 @@ def is_open(protocol: Any) -> bool:
         return not selector.select(timeout=0)  # A socket that the server has closed is readable.
 
 
-async def keep_or_close_after_chunks(connection: Any, state: ConnectionState) -> bool:
+async def _keep_or_close_after_chunks(connection: Any, state: ConnectionState) -> bool:
     """Return True if a connection may be reused after a chunked response, or else close it.
 
     Some servers close the connection just after each streamed response, without announcing it.
@@ -218,7 +218,7 @@ class Connector:
                 state = self._accept(attempt, connection)
                 if state is None:
                     connection.close()
-                elif not state.was_chunked or await keep_or_close_after_chunks(connection, state):
+                elif not state.was_chunked or await _keep_or_close_after_chunks(connection, state):
                     break
 
             attempt.connection_state = state

@@ -4,8 +4,8 @@ A ``grpc.aio`` stub is not a coroutine function. It returns a call object at onc
 instance may have to wait for the registry. A ``DeferredCall`` therefore stands in for gRPC's own
 call object, and passes its methods on to that once it exists.
 
-It awaits ``run_rpc``, which finds the service and prepares an ``AioGrpcCall``. A unary RPC then runs
-in that call's loop. A streaming RPC is handled by ``run_stream``.
+It awaits ``_run_rpc``, which finds the service and prepares an ``AioGrpcCall``. A unary RPC then
+runs in that call's loop. A streaming RPC is handled by ``_run_stream``.
 """
 
 import asyncio
@@ -53,7 +53,7 @@ class AioGrpcCall(GrpcCall, AsyncCall[Any]):
         return AioRpcError(self.no_instance_code, Metadata(), Metadata(), why)
 
 
-async def run_rpc(
+async def _run_rpc(
     method: NamedMethod,
     request: Any,
     deadline_s: float | None,
@@ -86,7 +86,7 @@ async def run_rpc(
     return await perform(call)
 
 
-async def run_stream(opened: "asyncio.Future[Any]", call: AioGrpcCall) -> None:
+async def _run_stream(opened: "asyncio.Future[Any]", call: AioGrpcCall) -> None:
     """Open a stream, pass it to ``opened``, and wait until the stream ends."""
     stream = StreamOrFuture(call)
     grpc_call = None
@@ -182,10 +182,10 @@ class DeferredCall:
         options: dict[str, Any],
         perform: Callable[[AioGrpcCall], Awaitable[Any]] = AioGrpcCall.run,
     ) -> None:
-        """Schedule the RPC. ``perform`` carries it out once ``run_rpc`` has found the service."""
+        """Schedule the RPC. ``perform`` carries it out once ``_run_rpc`` has found the service."""
         self._deadline_s = None if timeout_s is None else monotonic() + timeout_s
         loop = asyncio.get_running_loop()
-        self._work = run_rpc(method, request, self._deadline_s, options, perform)
+        self._work = _run_rpc(method, request, self._deadline_s, options, perform)
         self._runner: asyncio.Task[Any] | None = None
         self._outcome: asyncio.Future[Any] = loop.create_future()
         self._scheduled_start = loop.call_soon(self._run_in_new_task)
@@ -308,7 +308,7 @@ class DeferredStream(DeferredCall):
         # requests. ``__del__`` does the same. There is no iterator if the method takes a single
         # request, or if the caller passes none and sends its requests with ``write``.
         self._ends_if_dropped = method.kind == "unary_stream" or request is None
-        super().__init__(method, request, timeout_s, options, partial(run_stream, self._opened))
+        super().__init__(method, request, timeout_s, options, partial(_run_stream, self._opened))
 
     def __del__(self) -> None:
         if self._ends_if_dropped and self._runner is not None and not self._runner.done():

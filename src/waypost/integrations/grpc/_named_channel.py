@@ -220,8 +220,8 @@ class NamedMethod:
         path, codecs, more = self._arguments
         # Key the cache by method path instead of by stub. Interceptors and some programs create a
         # new stub for every call, which would make the cache grow without limit.
-        owner, method = sub.methods.get(path) or (None, None)
-        if owner is not self:
+        made_for, method = sub.methods.get(path) or (None, None)
+        if made_for is not self:
             method = getattr(sub.channel, self.kind)(path, *codecs, **more)
             sub.methods[path] = self, method
         return method

@@ -18,8 +18,6 @@ from waypost.integrations._client_patches import (
     with_method,
 )
 
-_ADAPTER_ATTRIBUTE: Final = POOLS
-"""The attribute in which a transport stores its adapter. All client patches use the same name."""
 _POOL_OPTIONS: Final = "http1", "http2", "uds", "local_address", "retries", "socket_options"
 _POOL_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive_expiry"
 """httpcore's pool stores these options and limits in attributes with a leading underscore."""
@@ -90,7 +88,7 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
     The adapter reaches each instance through an object of ``unpatched_class``. That object gets no
     adapter of its own, because ``InstanceTransport`` sets ``waypost_is_instance`` on it.
     """
-    adapter = transport.__dict__.get(_ADAPTER_ATTRIBUTE)
+    adapter = transport.__dict__.get(POOLS)
     if adapter or hasattr(transport, "waypost_is_instance"):
         return adapter
 
@@ -118,14 +116,14 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
     adapter = transport_over(
         module, make_transport, balancer_for(registry), is_async=is_async, **options
     )
-    return transport.__dict__.setdefault(_ADAPTER_ATTRIBUTE, adapter)
+    return transport.__dict__.setdefault(POOLS, adapter)
 
 
 def _also_closing_adapter(original_close: Any) -> Any:
     @wraps(original_close)
     def close(self: Any, *arguments: Any, **options: Any) -> None:
         original_close(self, *arguments, **options)
-        if adapter := self.__dict__.pop(_ADAPTER_ATTRIBUTE, None):
+        if adapter := self.__dict__.pop(POOLS, None):
             adapter.close()
 
     return close
@@ -135,7 +133,7 @@ def _also_closing_async_adapter(original_close: Any) -> Any:
     @wraps(original_close)
     async def close(self: Any, *arguments: Any, **options: Any) -> None:
         await original_close(self, *arguments, **options)
-        if adapter := self.__dict__.pop(_ADAPTER_ATTRIBUTE, None):
+        if adapter := self.__dict__.pop(POOLS, None):
             await adapter.aclose()
 
     return close

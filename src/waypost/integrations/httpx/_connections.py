@@ -55,7 +55,7 @@ _WITHOUT_BACKEND: Final = (
 """The consequence that a warning names if the library's network backend cannot be replaced."""
 
 
-def record_response_time(response: Any) -> Any:
+def _record_response_time(response: Any) -> Any:
     """Record the time of a response on its connection, and return the response."""
     try:
         stream = response.extensions["network_stream"]
@@ -73,8 +73,8 @@ class _ExtraInfo:
     """A stream's ``get_extra_info``, which reports a connection as readable if it is too old.
 
     httpcore has no option for a single request to avoid old connections. However, it asks for
-    "is_readable" before it reuses one, and replaces a readable connection. ``record_response_time``
-    installs this object after a connection's first response.
+    "is_readable" before it reuses one, and replaces a readable connection.
+    ``_record_response_time`` installs this object after a connection's first response.
     """
 
     responded_s = inf
@@ -204,7 +204,7 @@ class InstanceTransport:
         began_s = monotonic()
         endpoint_to_check.set(endpoint)
         try:
-            return record_response_time(self._transport.handle_request(request))
+            return _record_response_time(self._transport.handle_request(request))
         except self._lost_errors:
             self.chunked_responses.note_lost_request(began_s)
             raise
@@ -219,7 +219,7 @@ class InstanceTransport:
         began_s = monotonic()
         endpoint_to_check.set(endpoint)
         try:
-            return record_response_time(await self._transport.handle_async_request(request))
+            return _record_response_time(await self._transport.handle_async_request(request))
         except self._lost_errors:
             self.chunked_responses.note_lost_request(began_s)
             raise

@@ -12,6 +12,8 @@ from waypost._calls.open_body import OpenBody, SocketProxy
 
 
 class _HttpcoreStream(SocketProxy):
+    """Replaces the ``network_stream``, through which a caller reads and writes a WebSocket."""
+
     def _note_read(self, data: bytes) -> bytes:
         if data:
             self._socket.note_received(data)

@@ -38,7 +38,7 @@ class Attempt(msgspec.Struct, frozen=True):
     """The settings for sending a request to one instance."""
 
     call_id: int = 0
-    """Identifies the call in ``mark_unsent`` and ``is_unsent``."""
+    """Identifies the call in ``mark_unsent`` and ``_is_unsent``."""
     connect_s: float = inf
     """The time limit for opening the connection.
 
@@ -65,7 +65,7 @@ def mark_unsent(error: Exception, call_id: int) -> None:
     setattr(error, _UNSENT, call_id)
 
 
-def is_unsent(error: object, call_id: int) -> bool:
+def _is_unsent(error: object, call_id: int) -> bool:
     """Return True if the error occurred while the call was connecting.
 
     The type of the error does not show this. urllib3 raises the same types for a failed TLS
@@ -75,7 +75,7 @@ def is_unsent(error: object, call_id: int) -> bool:
         return False
     if getattr(error, _UNSENT, None) == call_id:
         return True
-    return any(is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
+    return any(_is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
 
 
 def is_open(response: object) -> bool:
@@ -209,7 +209,7 @@ class Urllib3Call(SyncCall[_R]):
 
     def classify(self, error: Exception) -> Outcome:
         error = self.cause(error)
-        if is_unsent(error, id(self)):
+        if _is_unsent(error, id(self)):
             return "failed_before_sending"
         failures = exceptions.ProtocolError, exceptions.SSLError, exceptions.ReadTimeoutError
         return "failed_after_sending" if isinstance(error, failures) else "client_error"

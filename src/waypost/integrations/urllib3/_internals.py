@@ -62,9 +62,9 @@ def use_pools(manager: Any, **by_scheme: Any) -> bool:
         (PlainConnection, "HTTPConnection._new_conn"),
         (PlainConnection, "HTTPConnection._send_output"),  # urllib3-future lacks ``http.client``.
     )
-    for owner, name in required_attributes:
+    for parent, name in required_attributes:
         _, _, attribute = name.partition(".")
-        if not hasattr(owner, attribute):
+        if not hasattr(parent, attribute):
             warn_of_missing(
                 urllib3,
                 name,
