@@ -118,8 +118,6 @@ class Environment(Protocol):
 
 
 class Driver:
-    """Performs the work that a ``Member`` requests, such as disk writes and sending messages."""
-
     def __init__(
         self,
         member: Member,
@@ -136,7 +134,6 @@ class Driver:
         """
         self.member = member
         self.applied = applied
-        """The index of the last applied entry."""
         self.applied_bytes = 0
         """The number of log bytes applied since this counter was last reset."""
         self.status = member.status
@@ -156,7 +153,6 @@ class Driver:
 
     @property
     def is_loading(self) -> bool:
-        """True while a snapshot is being loaded."""
         return self._loading is not None
 
     @property
@@ -230,7 +226,6 @@ class Driver:
     # Applying entries
 
     def _apply(self, step: Step) -> None:
-        """Apply the step's entries, and complete its proposals and reads."""
         for done in step.done:
             self._respond(done)
 

@@ -1,9 +1,18 @@
-"""Consensus on a single log, in which a committed entry never changes.
+"""The cores: consensus on the log of one epoch, in which a committed entry never changes.
 
-Start with ``contract``, ``entry`` (the log format) and ``solo`` (the smallest core that implements
-the contract). Then read ``messages``, followed by ``raft`` or ``paxos`` alongside the respective
-paper. The two protocols share these modules, from the disk upward: ``log``, ``journal`` (writes and
-the durability gate), ``progress``, ``reads``, ``follower``, ``transfer``, ``leader``,
-``election_timer``, ``roles`` (elections) and ``replicated`` (the interface). ``repair`` handles
-disks that have lost data. This package treats entry payloads as opaque bytes.
+``contract`` states what a core and its driver guarantee, and ``solo`` is its smallest
+implementation. Read ``raft`` or ``paxos`` alongside the respective paper. Both extend
+``replicated``, which passes each input to the current role. ``roles`` runs the elections, and
+``leader`` and ``follower`` replicate the entries. All roles share a ``member_state``, with the
+``log`` in memory and the ``journal`` of its disk writes. ``repair`` handles a disk that has lost
+data.
+
+A follower's *match index* is the index up to which its log equals the leader's log. Heartbeats are
+numbered in *rounds*. The *accepted* ballot is that of the last Paxos leader with which a member
+synchronized its log.
+
+Four indexes describe a node's progress: ``last`` is the end of its log, ``durable`` is the last
+entry on its disk, ``commit`` is the last entry known to be committed, and ``applied`` is the last
+entry that its state machine has applied. ``hard`` is the ``HardState``, ``snap`` describes the
+latest snapshot, ``seq`` numbers the writes, and an entry's ``chain`` is its header checksum.
 """

@@ -5,21 +5,6 @@ A core is a state machine without I/O, like RawNode in etcd-io/raft. Its methods
 any message that depends on an unfinished write until ``persisted`` is called. The driver may
 therefore send everything in ``Ready.send`` immediately.
 
-An *epoch* is a part of the log with fixed members and one engine, and a core runs one epoch. To
-change the members or the engine, a Seal entry ends the epoch, and a new core continues the log in
-the next epoch (compare Stoppable Paxos, Lamport, Malkhi and Zhou 2008, and the StopSign of
-OmniPaxos, EuroSys 2023).
-
-A *ballot* identifies a leader's term. ``promised`` is the highest ballot that a node has voted for
-or followed, and the *accepted* ballot is that of the last Paxos leader with which it synchronized
-its log. A follower's *match index* is the index up to which its log equals the leader's log, and a
-*round* is the number of a heartbeat.
-
-Four indexes describe a node's progress: ``last`` is the end of its log, ``durable`` is the last
-entry on its disk, ``commit`` is the last entry known to be committed, and ``applied`` is the last
-entry that its state machine has applied. ``hard`` is the ``HardState``, ``snap`` describes the
-latest snapshot, and ``seq`` numbers the writes.
-
 The driver guarantees:
 
 * D1: All inputs come from one task.

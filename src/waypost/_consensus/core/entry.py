@@ -57,7 +57,6 @@ Unlike log entries, these records are never sent to other nodes.
 """
 
 HEADER_BYTES = 48
-"""The size of a frame header in bytes. The module docstring describes the header layout."""
 PAYLOAD_BYTES_MAX = 64 << 20
 """The maximum size of a payload. The limit bounds the memory needed to read a single frame."""
 
@@ -113,7 +112,6 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def prev(self) -> int:
-        """The header checksum of the previous entry."""
         return int.from_bytes(self.frame[44:48], "little")
 
 

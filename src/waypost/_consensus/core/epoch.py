@@ -1,9 +1,9 @@
-"""Epochs, which are sections of the log with a fixed membership and consensus engine.
+"""The description of an epoch, and its encoding.
 
 The members and the engine are changed by sealing the log (compare Stoppable Paxos, Lamport, Malkhi
-and Zhou 2008; the StopSign of OmniPaxos, EuroSys 2023; the virtual log of Delos, OSDI 2020). A Seal
-entry describes the next epoch. Once it is committed at index s, no later entry of the old epoch is
-ever applied, and a new core continues the log at s + 1.
+and Zhou 2008; the StopSign of OmniPaxos, EuroSys 2023; the virtual log of Delos, OSDI 2020). Once a
+Seal is committed at index s, no later entry of the old epoch is ever applied, and a new core
+continues the log at s + 1.
 
 An ``Epoch`` is only created from a committed Seal or when a cluster is bootstrapped. It is
 therefore final, and any node may forward it at any time. Epochs with different lineages belong to
@@ -40,8 +40,6 @@ class Proposed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A section of the log with a fixed membership and consensus engine."""
-
     lineage: int
     """A random id that distinguishes this cluster's log from unrelated or diverged logs.
 
@@ -75,22 +73,18 @@ _epoch_decoder = msgspec.msgpack.Decoder(Epoch)
 
 
 def encode_proposed(proposed: Proposed) -> bytes:
-    """Encode the description of the next epoch as the payload of a Seal entry."""
     return _encoder.encode(proposed)
 
 
 def decode_proposed(payload: bytes | memoryview) -> Proposed:
-    """Decode the description of the next epoch from the payload of a Seal entry."""
     return _proposed_decoder.decode(payload)
 
 
 def encode_epoch(epoch: Epoch) -> bytes:
-    """Encode an epoch as MessagePack."""
     return _encoder.encode(epoch)
 
 
 def decode_epoch(payload: bytes | memoryview) -> Epoch:
-    """Decode an epoch from MessagePack."""
     return _epoch_decoder.decode(payload)
 
 

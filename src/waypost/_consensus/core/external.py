@@ -1,27 +1,19 @@
 """A core for epochs whose log is stored in an external system, such as etcd.
 
-An *epoch* is a part of the log with fixed members and one engine, and a Seal entry ends it.
-
 This core runs no consensus protocol and is independent of the external system. An adapter collects
-proposals from ``take_requests``, submits them to the external log, and passes committed entries
-to ``entry`` in order. The core keeps a copy of the log in memory, and on disk if the node has one.
-Indexes, ballots and checksums are identical on all members, so the next epoch can continue from
-this copy as it would from any other log.
+numbered requests from ``take_requests``, submits them to the external log, and passes committed
+entries to ``entry`` in order. The core keeps a copy of the log in memory, and on disk if the node
+has one. Indexes, ballots and checksums are identical on all members, so the next epoch can continue
+from this copy as it would from any other log.
 
-Every member may append. Because there is no leader, members periodically broadcast their last
-index. A member needs this to check that the next epoch's members are up before it seals the log.
+Every member may append. That includes the *opening entry*, the empty batch with which every epoch
+starts, so a member's proposal of it is refused if the log already has it. Because there is no
+leader, members periodically broadcast their last index. A member needs this to check that the next
+epoch's members are up before it seals the log.
 
 Invariants: Every entry in the log is committed. All entries of the epoch have the ballot ``(epoch,
 1, 0)``, which belongs to no node. No entry follows the Seal, so a proposal that is missing at that
 point will never be committed.
-
-Track the proposals and reads that an ``ExternalCore`` passes to an external log, such as etcd.
-
-Each request gets a number. It is in the outbox until the log's adapter takes it, and pending until
-``settle`` reports its result.
-
-Every epoch starts with an empty batch, the *opening entry*. Any member may propose this entry, so a
-member's proposal is refused if the log already has it.
 """
 
 import msgspec
@@ -66,10 +58,6 @@ class ExternalRequest(msgspec.Struct, frozen=True, gc=False):
     """An append or read request for the external log."""
 
     number: int
-    """A number that identifies the request.
-
-    The adapter includes the number when it reports the result.
-    """
     kind: int | None
     """The kind of entry to append, or None for a read."""
     payload: bytes
@@ -238,12 +226,10 @@ class ExternalCore:
 
     @property
     def last(self) -> Index:
-        """The index of the last entry in the local copy of the log."""
         return self._log.last
 
     @property
     def chain(self) -> int:
-        """The header checksum of the last entry in the local log."""
         return self._log.chain
 
     def holds(self, index: Index, kind: int, payload: bytes) -> bool:
@@ -354,28 +340,23 @@ class ExternalCore:
         self._requests.refuse_expired(now)
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
-        """Record another member's progress."""
         self._set_time(now)
         if isinstance(message, Ack):
             self._matches[src] = max(message.match, self._matches.get(src, 0))
 
     def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Queue a batch for the external log."""
         self._set_time(now)
         self._requests.add(now, KIND_BATCH, payload, request_id)
 
     def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Queue the Seal entry for the external log."""
         self._set_time(now)
         self._requests.add(now, KIND_SEAL, payload, request_id)
 
     def read(self, now: Ns, request_id: RequestId) -> None:
-        """Queue a request for the external log's last index."""
         self._set_time(now)
         self._requests.add(now, None, b"", request_id)
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Raise ``Invalid``, because an external log has no leader."""
         self._set_time(now)
         raise Invalid(
             f"Leadership cannot be transferred to node {to:#x}, because epoch "
@@ -388,7 +369,6 @@ class ExternalCore:
         self._set_time(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Record that all writes up to ``seq`` are durable on the local disk."""
         self._set_time(now)
         assert seq <= self._seq, f"Write {seq} was never issued. The last write is {self._seq}."
 
@@ -407,21 +387,15 @@ class ExternalCore:
         )
 
     def entries(self, first: Index, last: Index) -> list[Entry]:
-        """Return the entries from ``first`` to ``last``, inclusive.
-
-        The range must not include entries that have been removed by compaction.
-        """
         return self._log.between(first, last)
 
     def snap(self, index: Index) -> SnapshotMeta:
-        """Return the metadata for a snapshot at ``index``."""
         if index == self._snap.index:
             return self._snap
         entry = self._log.at(index)
         return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Drop the entries that ``snap`` covers, and record the snapshot in the next write."""
         if snap.index > self._snap.index:
             self._log.drop(snap.index)
             self._snap = snap
@@ -458,7 +432,6 @@ class ExternalCore:
         self._requests.has_space = ok or has_reserve
 
     def ready(self) -> Ready | None:
-        """Return the pending work for the driver, or None if there is none."""
         write = self._next_write()
         requests = self._requests
         log = self._log
@@ -492,7 +465,6 @@ class ExternalCore:
         return ready
 
     def _next_write(self) -> Write | None:
-        """Return a write with all unwritten changes, or None if there are none."""
         if not self._unwritten and self._unwritten_snap is None and self._truncate_from is None:
             return None
 

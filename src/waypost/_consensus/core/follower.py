@@ -1,4 +1,4 @@
-"""The follower role: acknowledge the leader's appends, and forward reads to the leader.
+"""The follower role: merge and acknowledge the leader's appends, and forward reads to the leader.
 
 ``verified`` is the index up to which an append in the current ballot has shown the log to match the
 leader's log. The commit index never passes it, and an ack's ``match`` reports only the part that is
@@ -10,14 +10,7 @@ as *due*, and ``flush`` sends it. A due ack waits until the verified entries are
 is also *urgent*, as is the response to a heartbeat or the rejection of an append.
 
 An ack normally counts toward the leader's quorum, and thereby promises not to follow an older
-leader. That promise must first be on disk, as part of the journal's *hard state*.
-
-Merge entries from another member's log into the local log.
-
-"If an existing entry conflicts with a new one (same index but different terms), delete the existing
-entry and all that follow it. Append any new entries not already in the log" (Raft, figure 2, steps
-3 and 4 of AppendEntries). Entries are never removed merely because the other log is shorter, since
-messages may be delayed or duplicated.
+leader. That promise must first be on disk, as part of the hard state.
 """
 
 from waypost._consensus.core.contract import RequestId
@@ -30,6 +23,11 @@ from waypost._consensus.core.reads import FollowerReads
 
 def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
     """Merge the frames that follow index ``prev`` and return the index of the last frame.
+
+    "If an existing entry conflicts with a new one (same index but different terms), delete the
+    existing entry and all that follow it. Append any new entries not already in the log" (Raft,
+    figure 2, steps 3 and 4 of AppendEntries). Entries are never removed merely because the other
+    log is shorter, since messages may be delayed or duplicated.
 
     The logs must match up to ``prev``. If the frames do not continue the log, this raises
     ``CorruptData`` or ``ProtocolViolation`` and leaves the log unchanged.
@@ -210,7 +208,6 @@ class Follower:
             state.reads_failed.append(request_id)
 
     def on_read_at(self, message: ReadAt) -> None:
-        """Handle the leader's response to a read index request."""
         request_ids = self.pending_reads.take_confirmed(message.number)
         if message.ok:
             self._state.reads += [(request_id, message.index) for request_id in request_ids]
@@ -218,7 +215,6 @@ class Follower:
             self._state.reads_failed += request_ids
 
     def lose_leader(self) -> None:
-        """Forget the current leader and fail the pending reads."""
         self.leader = 0
         self._is_ack_due = False
         self._is_ack_urgent = False

@@ -1,8 +1,8 @@
 """Turn a member's changes into ordered disk writes, and delay messages until those are durable.
 
-The journal records changes to the log, the snapshot and the *hard state* (the ballots and flags
-that must survive a restart). ``take`` returns all pending changes as one ``Write`` with a sequence
-number, and ``persisted`` is called when that write is durable.
+The journal records changes to the log, the snapshot and the hard state. ``take`` returns all
+pending changes as one ``Write`` with a sequence number, and ``persisted`` is called when that write
+is durable.
 
 Durability is reported by sequence number rather than by log index. Otherwise, an entry that was
 overwritten during its fsync could be mistaken for its replacement (see ``newStorageAppendRespMsg``
@@ -63,12 +63,8 @@ class Journal:
     def __init__(self, log: Log, hard: HardState) -> None:
         self._log = log
         self.promised = hard.promised
-        """The highest ballot that this node has promised. In Raft, this is (currentTerm, votedFor).
-        """
         self.accepted = hard.accepted
-        """The latest ballot with whose leader the log has been synchronized (Paxos only)."""
         self.suspect = hard.suspect
-        """True if the disk may have lost votes or acknowledged entries."""
 
         self.seq: Seq = 0
         """The sequence number of the last write returned by ``take``."""
@@ -77,7 +73,6 @@ class Journal:
         self.hard_seq: Seq = 0
         """The sequence number of the write that contains the latest hard state."""
         self.durable: Index = log.last
-        """The index up to which the log is on disk."""
         self._written: Index = log.last  # The last index submitted to the disk.
 
         # The changes for the next write. It also includes the log's entries after ``_written``.
@@ -93,7 +88,6 @@ class Journal:
 
     @property
     def hard_state_is_durable(self) -> bool:
-        """True if the current hard state is on disk."""
         return self.hard_seq <= self.durable_seq
 
     def waited(self, now: Ns) -> Ns:
@@ -131,12 +125,10 @@ class Journal:
         self.note_hard_state()
 
     def clear_suspect(self) -> None:
-        """Mark the disk as reliable again, after any lost data has been recovered from peers."""
         self.suspect = False
         self.note_hard_state()
 
     def mark_suspect(self) -> None:
-        """Mark the disk as suspect, because it may have lost data that other members rely on."""
         self.suspect = True
         self.note_hard_state()
 
@@ -217,7 +209,6 @@ class Journal:
         return write
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Record that all writes up to ``seq`` are durable."""
         assert seq <= self.seq, f"Write {seq} was never issued. The last write is {self.seq}."
         self.last_latency = self.waited(now)
 

@@ -1,40 +1,19 @@
-"""The leader role: log replication, commitment, read confirmation and stepping down.
+"""The leader role: log replication, commitment, read confirmation, handing over and stepping down.
 
 The leader keeps a ``Progress`` for each peer. ``flush`` sends each peer the entries that it lacks,
 ``on_ack`` records the peer's response, and ``committed`` derives the commit index from those
 responses. Only durable entries count toward a quorum, even on the leader itself.
 
-Heartbeats are numbered in *rounds*, and a round is *confirmed* once a quorum has acknowledged it.
-That proves that this node was still the leader, so it may serve the reads that arrived before the
-round began. A *probe* is an append that searches for the last entry that two logs share.
+A round is *confirmed* once a quorum has acknowledged it. That proves that this node was still the
+leader, so it may serve the reads that arrived before the round began.
 
 A confirmed round also shows that the leader's data was up to date when the round began. The leader
 records that time in ``state.freshness``, and passes it on in each append, so that every member can
 tell how stale its data may be. The members share no clock, so an append states the ``age`` of the
 round, and returns the timestamp of the follower's latest ack (``echo``) as a point of reference.
 
-Raft and Multi-Paxos share this code. A new ``Leader`` is created for each ballot (term), so no
-state carries over from an earlier leadership.
-
-The leader's view of one peer's replication progress.
-
-There are three states, as in the ``tracker`` package of etcd-io/raft. While *probing*, the leader
-sends one append at a time until it finds the last common entry. While *streaming*, it pipelines
-appends up to the window size. In the *snapshot* state, it waits for an out-of-band snapshot
-transfer.
-
-The peer is in the snapshot state while ``snapshot_index`` is nonzero. Otherwise, ``is_probing``
-selects between the other two states.
-
-``match < next`` always holds. ``match`` never decreases unless the peer reports data loss.
-
-Transfer leadership to another member, on request or because the leader's disk has a problem.
-
-The leader chooses a *target* and rejects new proposals, so that the target can catch up. Once the
-target has the whole log, a ``Handoff`` message tells it to start an election immediately. The
-leader abandons a transfer that has not succeeded within the election timeout.
-
-See Ongaro's Raft thesis, section 3.10.
+Raft and Multi-Paxos share this code. A new ``Leader`` is created for each ballot, so no state
+carries over from an earlier leadership.
 """
 
 from collections import deque
@@ -73,7 +52,15 @@ long.
 
 
 class Progress:
-    """The replication progress of one peer during one ballot."""
+    """The leader's view of one peer's replication progress.
+
+    There are three states, as in the ``tracker`` package of etcd-io/raft. While *probing*, the
+    leader sends one append at a time until it finds the last common entry. While *streaming*, it
+    pipelines appends up to the window size. While ``snapshot_index`` is nonzero, it waits for an
+    out-of-band snapshot transfer. Otherwise, ``is_probing`` selects between the first two states.
+
+    ``match < next`` always holds. ``match`` never decreases unless the peer reports data loss.
+    """
 
     __slots__ = (
         "acked_round",
@@ -118,11 +105,8 @@ class Progress:
         self.window: deque[tuple[Index, int]] = deque()
         self.window_bytes = 0
         self.sent_commit: Index = 0
-        """The commit index that was last sent to the peer."""
         self.acked_round = 0
-        """The number of the latest heartbeat that the peer has acknowledged."""
         self.last_contact: Ns = now
-        """The time at which the peer's last ack arrived."""
         self.echo: Ns = 0
         """The peer's timestamp in its latest ack, which the next append sends back to it."""
         self.disk_latency: Ns = 0
@@ -147,7 +131,6 @@ class Progress:
         self.window_bytes = 0
 
     def sent(self, last: Index, size: int) -> None:
-        """Record that the entries up to ``last`` were sent."""
         self.next = last + 1
         self.window.append((last, size))
         self.window_bytes += size
@@ -179,7 +162,13 @@ class Progress:
 
 
 class LeadershipTransfer:
-    """Starts and tracks the attempts of one leader to hand over its role."""
+    """Hands over the leader's role, on request or because the leader's disk has a problem.
+
+    The leader chooses a *target* and rejects new proposals, so that the target can catch up. Once
+    the target has the whole log, a ``Handoff`` message tells it to start an election immediately.
+    The leader abandons a transfer that has not succeeded within the election timeout. See Ongaro's
+    Raft thesis, section 3.10.
+    """
 
     __slots__ = (
         "_abandon_at",
@@ -203,7 +192,6 @@ class LeadershipTransfer:
         """The earliest time at which a leader with a full disk starts another transfer."""
 
     def start(self, to: Nid) -> None:
-        """Start transferring leadership to node ``to``."""
         state = self._state
         self.target = to
         self._has_sent_handoff = False
@@ -280,8 +268,6 @@ class LeadershipTransfer:
 
 
 class Leader:
-    """The state of a leader during one ballot."""
-
     __slots__ = (
         "_confirmed_when",
         "_counts_from",
@@ -335,7 +321,6 @@ class Leader:
 
     @property
     def matches(self) -> tuple[tuple[Nid, Index], ...]:
-        """For each peer, the highest log index that the peer has acknowledged as durable."""
         return tuple((peer.nid, peer.match) for peer in self._peers.values())
 
     @property
@@ -477,7 +462,6 @@ class Leader:
             self._rounds.read(requester, request_id, state.commit)
 
     def serve_reads(self) -> None:
-        """Respond to the reads that a quorum has confirmed."""
         if self._state.sealed:
             self.fail_reads()
             return

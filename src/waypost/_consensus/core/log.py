@@ -6,10 +6,7 @@ an index are therefore equal up to that index. This is Raft's Log Matching prope
 also holds for Sequence Paxos, where an entry keeps the ballot in which it was created.
 
 An entry that is damaged on disk keeps its position and is listed in ``faulty`` until it is
-repaired. Each entry has a checksum, its ``chain``. A Seal entry ends an *epoch*, which is a part of
-the log with fixed members.
-
-This module tracks neither durability (see ``journal``) nor commitment.
+repaired. This module tracks neither durability (see ``journal``) nor commitment.
 """
 
 from bisect import bisect_left, bisect_right
@@ -53,7 +50,6 @@ class Log:
         self.base: Index
         """The index that immediately precedes the first entry held in memory."""
         self.base_ballot: Ballot
-        """The ballot of the entry at ``base``."""
         self._chain: int
         """The header checksum of the entry at ``base``."""
         self.last: Index
@@ -90,7 +86,6 @@ class Log:
         return self._entries[index - self.base - 1].ballot
 
     def at(self, index: Index) -> Entry:
-        """Return the entry at ``index``."""
         assert self.base < index <= self.last, (
             f"Index {index} is outside {self.base + 1} to {self.last}."
         )
@@ -104,7 +99,6 @@ class Log:
         return self._entries[first - self.base - 1 : last - self.base]
 
     def holds(self, index: Index, ballot: Ballot) -> bool:
-        """Return True if the log contains an entry with this index and ballot."""
         return self.base <= index <= self.last and self.ballot_at(index) == ballot
 
     def frames(self, first: Index, bytes_max: int) -> tuple[tuple[bytes, ...], int]:
@@ -127,7 +121,6 @@ class Log:
         return tuple(frames), size
 
     def append(self, entry: Entry) -> None:
-        """Append an entry to the log."""
         assert entry.index == self.last + 1, f"Expected entry {self.last + 1}, got {entry.index}."
         self._entries.append(entry)
         self.last += 1

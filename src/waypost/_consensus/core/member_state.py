@@ -1,9 +1,5 @@
 """State shared by all roles of a member, including its log, journal and pending output.
 
-The member belongs to one *epoch*, a part of the log with fixed members that a Seal entry ends. The
-journal schedules the disk writes of the log and of the *hard state*, which includes the highest
-ballot that the member has voted for (``promised``) and the latest one that it has ``accepted``.
-
 An entry that is damaged on disk goes through these stages:
 
 1. It is listed in ``log.faulty``, and the lowest such index is ``log.first_fault``.
@@ -13,8 +9,6 @@ An entry that is damaged on disk goes through these stages:
 Both of these indexes are ``FOREVER``, which is above every real index, if there is no such entry.
 
 ``snap.index <= applied <= visible <= commit <= log.last`` always holds.
-
-This module calculates quorum sizes and the values that a quorum has reached.
 """
 
 from collections.abc import Callable, Iterable
@@ -38,7 +32,6 @@ from waypost._consensus.core.settings import Settings
 
 
 def majority(members: int) -> int:
-    """Return the smallest number of nodes that form a majority of ``members`` nodes."""
     return members // 2 + 1
 
 
@@ -48,8 +41,6 @@ def reached(values: Iterable[int], quorum: int) -> int:
 
 
 class MemberState:
-    """The state that a member shares between its follower, candidate and leader roles."""
-
     __slots__ = (
         "_echo_shift",
         "_started",
@@ -199,11 +190,9 @@ class MemberState:
         self.outbox.append((dst, message))
 
     def note_ballot(self, ballot: Ballot) -> None:
-        """Remember the highest ballot seen, so that the next election can use a higher one."""
         self.seen = max(self.seen, ballot)
 
     def note_repaired(self, index: Index) -> None:
-        """Record that the entry at ``index`` has been repaired in memory."""
         self.first_unwritten_repair = min(index, self.first_unwritten_repair)
 
     def write_repairs(self) -> None:
@@ -219,7 +208,6 @@ class MemberState:
         self.first_unwritten_repair = FOREVER
 
     def snapshot_meta_at(self, index: Index) -> SnapshotMeta:
-        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if index == self.snap.index:
             return self.snap
         assert index <= self.applied, f"Index {index} is beyond the applied index {self.applied}."
@@ -305,7 +293,6 @@ class MemberState:
         self.first_unwritten_repair = FOREVER
 
     def clear_output(self) -> None:
-        """Clear the pending output after the core has passed it to the driver."""
         for output in (
             self.outbox,
             self.proposals.done,

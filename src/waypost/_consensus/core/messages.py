@@ -11,9 +11,6 @@
 ``LogHello`` and ``Repair`` are sent by nodes whose disks have lost data (see ``repair``). Snapshots
 are transferred outside the cores, and the receiver confirms a snapshot with its next ``Ack``.
 
-An *epoch* is a part of the log with fixed members and a fixed protocol. A *ballot* consists of an
-epoch, a round and a node, and corresponds to a term of Raft or a proposal number of Paxos.
-
 Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
 Every message's ballot contains its epoch, and a core only receives messages for its own epoch.
 """

@@ -9,8 +9,7 @@ paper's prepare (1a) is ``Prepare``, promise (1b) is ``Promise``, accept (2a) an
 ``Append``, and accepted (2b) is ``Ack``. A promise includes the acceptor's log suffix if that log
 is more recent than the candidate's.
 
-A real prepare is preceded by a *pre-vote*, which is a ``Prepare`` with the flag ``pre``. It only
-asks whether the acceptors would promise, and changes nothing on their side.
+A real prepare is preceded by a pre-vote, which is a ``Prepare`` with the flag ``pre``.
 
 An acceptor acknowledges entries only after its log is *synchronized* in the current ballot, which
 means that it has all entries that the proposer took over when it was elected. At that point, all

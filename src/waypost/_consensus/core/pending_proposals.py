@@ -35,8 +35,6 @@ class _Orphan(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 class PendingProposals:
-    """Tracks a member's proposals until their outcome is known."""
-
     __slots__ = ("_me", "_orphans", "_waiting", "deadline", "done", "uncommitted_bytes")
 
     def __init__(self, me: Nid) -> None:
@@ -58,7 +56,6 @@ class PendingProposals:
         self.done.append(Done(request_id, "refused", hint=hint))
 
     def expect(self, index: Index, request_id: RequestId, size: int) -> None:
-        """Track a proposal that was appended at ``index``."""
         self._waiting.append(WaitingProposal(index, request_id, size))
         self.uncommitted_bytes += size
 

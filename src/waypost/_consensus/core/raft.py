@@ -21,8 +21,6 @@ from waypost._consensus.core.roles import Campaign
 
 
 class RaftCore(ReplicatedCore):
-    """The consensus core that implements Raft."""
-
     def _admits(self, ballot: Ballot) -> bool:
         """Return True if the term of ``ballot`` is at least the current term."""
         return ballot.round >= self._state.journal.promised.round

@@ -74,7 +74,6 @@ class ReadRounds:
         return len(self._waiting)
 
     def begin(self, now: Ns, commit: Index) -> None:
-        """Start the next heartbeat round, and record its start time and commit index."""
         self.newest += 1
         self._unconfirmed_rounds.append(_Round(self.newest, now, commit))
 
@@ -83,7 +82,6 @@ class ReadRounds:
         self._waiting.append(_WaitingRead(self.newest + 1, requester, request_id, index))
 
     def confirm(self, round_: int) -> None:
-        """Record that a quorum has acknowledged ``round_``."""
         assert round_ <= self.newest, f"Round {round_} is beyond the latest round {self.newest}."
         self.confirmed = max(self.confirmed, round_)
 
@@ -108,7 +106,6 @@ class ReadRounds:
         return confirmed
 
     def give_up(self) -> list[tuple[Nid, int]]:
-        """Remove and return all waiting reads so that the caller can fail them."""
         waiting = [(read.requester, read.request_id) for read in self._waiting]
         self._waiting.clear()
         return waiting
@@ -135,7 +132,6 @@ class FollowerReads:
         return len(self._in_flight) + len(self._queued)
 
     def read(self, request_id: RequestId) -> None:
-        """Queue a read to be included in the next read index request to the leader."""
         self._queued.append(request_id)
 
     def next(self, until: Ns) -> int:
@@ -166,7 +162,6 @@ class FollowerReads:
         return requested
 
     def give_up(self) -> list[RequestId]:
-        """Remove and return all waiting reads so that the caller can fail them."""
         waiting = self._in_flight + self._queued
         self._in_flight = []
         self._queued = []
@@ -193,7 +188,6 @@ class Freshness:
         self._sample_time: Ns = 0
         """The time of the pending sample, or 0 if no sample is pending."""
         self._sample_commit: Index = 0
-        """The commit index of the pending sample."""
 
     def offer(self, timestamp: Ns, commit: Index) -> None:
         """Record that the commit index was at most ``commit`` at time ``timestamp``."""
@@ -204,7 +198,6 @@ class Freshness:
             self._sample_commit = commit
 
     def applied(self, index: Index) -> None:
-        """Record that the state machine has applied all entries up to ``index``."""
         self._applied = index
         if self._sample_time and index >= self._sample_commit:
             self.at = max(self.at, self._sample_time)

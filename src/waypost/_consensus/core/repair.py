@@ -1,6 +1,6 @@
 """Recover a member whose disk has lost individual entries or an unknown amount of data.
 
-*Faulty* entries were once durable but are now unreadable. They are fetched from any member that has
+Faulty entries were once durable but are now unreadable. They are fetched from any member that has
 them, and verified against their own header or the ``prev`` field of the next entry (Alagappan et
 al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). Until then, they are neither
 dropped nor acknowledged, and the member does not start elections.
@@ -25,8 +25,6 @@ _REPAIRS_AT_ONCE = 64
 
 
 class DiskRepair:
-    """Restores lost or damaged data on a member's disk with the help of the other members."""
-
     __slots__ = ("_leader_ack", "_nonce", "_responses", "_state", "at")
 
     def __init__(self, state: MemberState) -> None:
@@ -76,7 +74,6 @@ class DiskRepair:
                 state.send(nid, Repair(promised, indexes))
 
     def on_hello_ack(self, src: Nid, message: LogHelloAck) -> None:
-        """Record a peer's promised ballot."""
         if message.nonce != self._nonce or not self._state.journal.suspect:
             return
         self._responses[src] = max(message.ballot, self._responses.get(src, message.ballot))

@@ -41,7 +41,6 @@ class ReplicatedCore(Roles):
 
     @property
     def status(self) -> Status:
-        """The current role and log progress."""
         state = self._state
         leader = self._leader
         return Status(
@@ -59,7 +58,6 @@ class ReplicatedCore(Roles):
     # Timers and messages
 
     def tick(self, now: Ns) -> None:
-        """Run the timers that have expired by ``now``."""
         self._set_time(now)
         state = self._state
         if self._leader is not None:
@@ -150,7 +148,6 @@ class ReplicatedCore(Roles):
             self._step_down(soon=True)
 
     def _commit_and_serve_reads(self) -> None:
-        """Advance the commit index and serve the confirmed reads."""
         leader = self._leader
         assert leader is not None
         self._learn_commit(leader.committed)
@@ -192,7 +189,6 @@ class ReplicatedCore(Roles):
         self._append(now, KIND_BATCH, payload, request_id)
 
     def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Append the Seal entry that ends this epoch. Later proposals are rejected."""
         self._append(now, KIND_SEAL, payload, request_id)
 
     def _append(self, now: Ns, kind: int, payload: bytes, request_id: RequestId) -> None:
@@ -266,7 +262,6 @@ class ReplicatedCore(Roles):
             self._follower.persisted()
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Record that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
         state = self._state
         assert state.applied <= index <= state.visible, (
@@ -276,15 +271,12 @@ class ReplicatedCore(Roles):
         state.freshness.applied(index)
 
     def entries(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``. The entries must still be in memory."""
         return self._state.log.between(first, last)
 
     def snap(self, index: Index) -> SnapshotMeta:
-        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         return self._state.snapshot_meta_at(index)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Record a durable snapshot, and drop the entries that are no longer needed."""
         self._state.compact(snap)
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:
@@ -302,7 +294,6 @@ class ReplicatedCore(Roles):
             self._learn_commit(snap.index)
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:
-        """Record the result of a snapshot transfer to a peer."""
         self._set_time(now)
         if self._leader is not None:
             self._leader.snapshot_sent(to, index, ok=ok)
@@ -345,7 +336,6 @@ class ReplicatedCore(Roles):
     # Output
 
     def ready(self) -> Ready | None:
-        """Return the pending work for the driver, or None if there is none."""
         state = self._state
         if state.journal.suspect:
             self._recover()

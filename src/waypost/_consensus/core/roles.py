@@ -1,8 +1,5 @@
 """Elections and the transitions between follower, candidate and leader.
 
-A *ballot* identifies one attempt to lead (a term in Raft), and a *promise* is a vote for a ballot.
-An *epoch* is a part of the log with fixed members. The roles change as follows:
-
 1. When a follower's election timer expires, the follower starts a *pre-vote*. It asks whether the
    peers would vote for it, which changes nothing on their side. Peers that still hear from a
    healthy leader decline, so a disconnected member cannot disrupt the cluster (Ongaro's thesis,
@@ -17,23 +14,6 @@ An *epoch* is a part of the log with fixed members. The roles change as follows:
 
 ``replicated`` adds the methods that the driver calls, and ``raft`` and ``paxos`` implement the
 abstract methods.
-
-Track the promises that a candidate receives during one election.
-
-Only promises for the current ballot are stored, one per voter, so duplicates and responses to
-earlier attempts are never counted.
-
-Decide when a member that does not lead starts its next election.
-
-Normally, the timer expires after a random delay of one to two election timeouts, and each message
-from the leader restarts it. The timeout adapts to the observed pauses (see ``election_timeout``).
-The timer expires sooner if the leader is known to be gone or cut off.
-
-Slow disks need extra care. An election takes two disk writes in a row, because first the candidate
-and then the voters store their promises (votes). That can take much longer than the timeout, and a
-new election would then interrupt each attempt. A member therefore neither starts nor answers a
-pre-vote while its own promise is slow to reach the disk. Afterward, it waits about as long again,
-so that its peers can store their promises (see ``awaits_disks``).
 """
 
 from abc import ABC, abstractmethod
@@ -56,10 +36,10 @@ from waypost._consensus.core.settings import Settings
 
 
 class Campaign:
-    """The state of one election, in which a candidate collects promises (votes) for ``ballot``.
+    """One election or pre-vote, in which a candidate collects promises for ``ballot``.
 
-    If ``is_pre`` is True, the election is a pre-vote, which only tests whether the candidate could
-    win.
+    Only promises for that ballot are stored, one per voter, so duplicates and responses to earlier
+    attempts are never counted.
     """
 
     __slots__ = ("ballot", "began", "commit", "is_pre", "overdue", "promises")
@@ -86,7 +66,18 @@ class Campaign:
 
 
 class ElectionTimer:
-    """The time of a member's next election, and the reasons to hold that election back."""
+    """Decides when a member that does not lead starts its next election.
+
+    Normally, the timer expires after a random delay of one to two election timeouts, and each
+    message from the leader restarts it. The timeout adapts to the observed pauses (see
+    ``election_timeout``). The timer expires sooner if the leader is known to be gone or cut off.
+
+    Slow disks need extra care. An election takes two disk writes in a row, because first the
+    candidate and then the voters store their promises. That can take much longer than the timeout,
+    and a new election would then interrupt each attempt. A member therefore neither starts nor
+    answers a pre-vote while its own promise is slow to reach the disk. Afterward, it waits about as
+    long again, so that its peers can store their promises (see ``awaits_disks``).
+    """
 
     __slots__ = ("_peers_write_until", "_state", "at")
 
@@ -100,10 +91,8 @@ class ElectionTimer:
         is_new = state.journal.promised.round == 0
         wait = int(state.random() * election)
         self.at: Ns = state.now + (wait if is_new else election + wait)
-        """The time at which the timer expires."""
 
     def reset(self) -> None:
-        """Restart the timer with a random delay of one to two election timeouts."""
         state = self._state
         limit = state.election_timeout.limit
         self.at = state.now + limit + int(state.random() * limit)
@@ -256,7 +245,6 @@ class Roles(ABC):
 
     @property
     def deadline(self) -> Ns:
-        """The latest time at which to call ``tick``."""
         leader = self._leader
         at = self._election_timer.at if leader is None else leader.next_heartbeat
         return min(

@@ -5,7 +5,6 @@ import msgspec
 from waypost._consensus.core.entry import Ns
 
 _MS: Ns = 1_000_000
-"""One millisecond in nanoseconds."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, gc=False):

@@ -9,8 +9,7 @@ through these steps:
 4. The next ``ready`` reports the result (``Done``). Reporting it any earlier would reveal an entry
    that a power loss could still undo (etcd-io/raft#105).
 
-A *Seal* is the log entry that ends the epoch, for example because more nodes are joining. The core
-accepts no proposals after it.
+The core accepts no proposals after a Seal.
 
 ``snap.index <= applied <= commit <= durable <= last`` always holds. After a restart, every
 recovered entry is committed. The ballot's round increases on every start, so an (index, ballot)
@@ -52,8 +51,6 @@ The limit bounds memory use while the disk is slow. The Raft and Paxos cores use
 
 
 class SoloCore:
-    """The core of a single-node cluster."""
-
     def __init__(
         self, me: Nid, boot: Boot, *, uncommitted_bytes_max: int = UNCOMMITTED_BYTES_MAX
     ) -> None:
@@ -109,12 +106,10 @@ class SoloCore:
 
     @property
     def deadline(self) -> Ns:
-        """Always ``FOREVER``, because a single node has no timers."""
         return FOREVER
 
     @property
     def status(self) -> Status:
-        """The current log progress. A single node is always the leader."""
         return Status(
             role="leader",
             ballot=self._ballot,
@@ -130,11 +125,9 @@ class SoloCore:
         return 0 < self._seal <= self._commit
 
     def tick(self, now: Ns) -> None:
-        """Advance the clock."""
         self._set_time(now)
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
-        """Raise ``ProtocolViolation``, because a single node has no peers."""
         self._set_time(now)
         raise ProtocolViolation(
             f"Node {src} sent {type(message).__name__} to a single-node cluster whose only member "
@@ -150,7 +143,6 @@ class SoloCore:
         self._append(now, KIND_BATCH, payload, request_id)
 
     def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
-        """Append the Seal entry that ends this epoch. Later proposals are rejected."""
         self._append(now, KIND_SEAL, payload, request_id)
 
     def _append(self, now: Ns, kind: int, payload: bytes, request_id: RequestId) -> None:
@@ -186,7 +178,6 @@ class SoloCore:
             self._reads.append((request_id, self._commit))
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Raise ``Invalid`` unless ``to`` is this node, which is the only member."""
         self._set_time(now)
         if to != self._me:
             raise Invalid(
@@ -195,7 +186,6 @@ class SoloCore:
             )
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
-        """Ignore the notification, because a single node has no peers."""
         self._set_time(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
@@ -219,7 +209,6 @@ class SoloCore:
                 self._status_is_due = True
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Record that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
         assert self._applied <= index <= self._commit, (
             f"Applied index {index} is outside {self._applied} to {self._commit}."
@@ -227,10 +216,6 @@ class SoloCore:
         self._applied = index
 
     def entries(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``, inclusive.
-
-        The range must not include entries that have been removed by compaction.
-        """
         snap_index = self._snap.index
         assert snap_index < first <= last + 1 <= self._last + 1, (
             f"Entries {first} to {last} are outside {snap_index + 1} to {self._last}."
@@ -238,7 +223,6 @@ class SoloCore:
         return self._log[first - snap_index - 1 : last - snap_index]
 
     def snap(self, index: Index) -> SnapshotMeta:
-        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if index == self._snap.index:
             return self._snap
         assert index <= self._applied, f"Index {index} is beyond the applied index {self._applied}."
@@ -246,7 +230,6 @@ class SoloCore:
         return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Drop the entries that ``snap`` covers, and record the snapshot in the next write."""
         assert snap == self.snap(snap.index), f"{snap} does not belong to this log."
         if snap.index > self._snap.index:
             del self._log[: snap.index - self._snap.index]
@@ -254,14 +237,12 @@ class SoloCore:
             self._unwritten_snap = snap
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:
-        """Raise ``ProtocolViolation``, because a single node has no peers."""
         self._set_time(now)
         raise ProtocolViolation(
             f"Node {src} sent a snapshot at index {snap.index} to a single-node cluster."
         )
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:
-        """Raise ``AssertionError``, because this core never requests a snapshot transfer."""
         raise AssertionError(f"Snapshot {index} for node {to} was never requested ({ok=}, {now=}).")
 
     def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
@@ -272,7 +253,6 @@ class SoloCore:
         self._has_space = ok or has_reserve
 
     def ready(self) -> Ready | None:
-        """Return the pending write and results, or None if there are none."""
         write = self._next_write()
         # There is no need to check whether the commit index advanced, because every newly committed
         # entry also adds a result to _done.
@@ -296,7 +276,6 @@ class SoloCore:
         return ready
 
     def _next_write(self) -> Write | None:
-        """Return a write with the unwritten entries and snapshot, or None if there are none."""
         if not self._unwritten and self._unwritten_snap is None:
             return None
 

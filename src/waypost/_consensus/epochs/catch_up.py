@@ -1,27 +1,12 @@
-"""Keep a learner (a non-voting node) up to date by fetching committed entries from its peers.
+"""Keep a learner up to date: ``CatchUp`` fetches entries, and ``CatchUpSource`` sends them.
 
-Only one ``Fetch`` request is in flight at a time, and only the response to that request triggers
-the next request. A duplicated message therefore causes no additional requests. Entries in late or
-duplicate responses are still used, because committed entries never change.
+A learner sends a long-polling ``Fetch`` request, and receives entries as soon as its peer has
+delivered them to its own state machine. Only one request is in flight at a time. Only the response
+to that request triggers the next one, which also acknowledges the response. A lost message
+therefore costs one round trip, and a duplicated one causes no additional requests. Entries in late
+or duplicate responses are still used, because committed entries never change.
 
-Terms:
-
-* An *epoch* is a part of the log with fixed voting members. Epochs are numbered.
-* ``known`` holds the epochs that this node knows. ``known.coming`` is a newer epoch that the node
-  can start only after it has fetched all earlier entries, or None.
-* ``LocalLog`` is this node's copy of the log. Its ``learner_log`` is None while the node is a
-  voting member.
-* ``Handover`` appends the fetched entries, and starts the next epoch when they reach it.
-
-Send committed entries to learners (non-voting nodes).
-
-A learner sends a long-polling ``Fetch`` request and receives entries as soon as they are committed.
-At most one response is in flight per learner, and the learner's next request acknowledges that
-response. A lost or duplicated message therefore costs one round trip. A learner that stops sending
-requests is eventually forgotten.
-
-The entries come from ``LocalLog``. Its ``delivered`` is the last committed index that this node has
-passed on to its own state machine, and learners get the entries up to that index.
+A learner that stops sending requests is eventually forgotten.
 """
 
 from collections.abc import Callable
@@ -57,7 +42,7 @@ instead. The limit is long enough for a normal election to finish.
 
 
 class Learner(msgspec.Struct):
-    """The replication progress of a learner (a non-voting node) that fetches from this node."""
+    """The progress of a learner that fetches from this node."""
 
     commit: Index
     """The index of the last committed entry that the learner has."""
@@ -77,8 +62,6 @@ class Learner(msgspec.Struct):
 
 
 class CatchUpSource:
-    """Serves the learners that fetch entries from this node."""
-
     def __init__(self, log: LocalLog, outbox: Outbox, heartbeat: Ns, election: Ns) -> None:
         self._log = log
         self._outbox = outbox
@@ -238,11 +221,9 @@ class CatchUp:
 
     @property
     def fresh(self) -> Ns:
-        """The latest local time at which this node's state was known to be up to date."""
         return self._freshness.at
 
     def applied(self, index: Index) -> None:
-        """Record that the state machine has applied all entries up to ``index``."""
         self._freshness.applied(index)
 
     @property

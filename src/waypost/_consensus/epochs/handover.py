@@ -1,48 +1,18 @@
-"""Move a node from one epoch to the next.
-
-An *epoch* is a part of the log with fixed members and a fixed consensus protocol. It ends with a
-*Seal*, which is a log entry that describes the next epoch. Each member runs a *core*, which is the
-epoch's protocol. Any other node is a *learner*, which copies committed entries into a learner log.
-``LocalLog`` holds whichever of the two the node has.
+"""Move a node from one epoch to the next, and make sure that its peers learn of the newest epoch.
 
 A handover has three steps:
 
-1. The node *leaves* its epoch, ``known.started``, when it has committed the Seal or when a peer
-   announces a newer epoch. It stops its core and keeps the entries as a learner log. The new epoch
-   is now ``known.coming`` (``_leave_for``).
+1. The node *leaves* its epoch when it has committed the Seal or when a peer announces a newer
+   epoch. It stops its core and keeps the entries as a learner log. The new epoch is now
+   ``known.coming`` (``_leave_for``).
 2. It fetches the entries that it lacks, up to the Seal before the new epoch (``append_fetched``).
 3. It *starts* the new epoch, which becomes ``known.started``. One atomic write removes the entries
    after the Seal and records the epoch. A member of that epoch creates a new core (``_try_start``).
-
-Step 1 is delayed in one case. If an *external log* such as etcd stores the entries, the node learns
-the outcome of its pending writes only when that system delivers the Seal. If a peer announces the
-next epoch first, the node therefore waits briefly for the Seal (``seal_wait``).
-
-The new epoch is *released* once a quorum of its members has all earlier entries. From then on, the
-members of earlier epochs may shut down.
 
 Invariants:
 
 * An epoch starts only if the log ends with the preceding Seal, matched by index and ballot.
 * A core sends no message until the start of its epoch is durable.
-
-Delay a node's move to the next epoch until an external log has delivered its last entry.
-
-An epoch ends with a *Seal* entry. If the log is stored in an external system such as etcd, a node
-learns the outcome of its writes in flight only when that system delivers the Seal. A peer may
-announce the next epoch before that. The node then waits briefly for the Seal, which is safe because
-it has not started the next epoch yet.
-
-Announce a new epoch to the members of both the new and the previous epoch.
-
-Announcements continue until a quorum of the new members has caught up. A new member has no other
-way to discover the epoch, so every node that has learned of the epoch repeats the announcement.
-
-Make sure that a node and its peers all learn of the newest epoch.
-
-An *epoch* is a part of the log with fixed members, and epochs are numbered. When two nodes notice
-that their numbers differ, the one that is ahead sends its epoch in an ``EpochKnown`` message, or
-the one that is behind asks for it with an ``EpochRequest``.
 """
 
 from collections.abc import Iterable, Sequence
@@ -89,13 +59,17 @@ Backing off to this delay limits the traffic sent to nodes that are down.
 
 
 class SealWait:
-    """The announced epoch whose start is being delayed, and the end of the delay."""
+    """Delays the move to an announced epoch until an external log has delivered the Seal.
+
+    With an external log, a node learns the outcome of its writes in flight only when that system
+    delivers the Seal. A peer may announce the next epoch before that. The node then waits briefly,
+    which is safe because it has not started the next epoch yet.
+    """
 
     def __init__(self) -> None:
         self.next_epoch: Epoch | None = None
         """The epoch that a peer has announced, or None if the node is not waiting."""
         self.deadline: Ns = FOREVER
-        """The time at which to stop waiting."""
 
     def wait(self, now: Ns, next_epoch: Epoch) -> None:
         """Start waiting. If the node is already waiting, the deadline stays the same."""
@@ -104,13 +78,16 @@ class SealWait:
             self.deadline = now + SEAL_TIMEOUT
 
     def stop(self) -> None:
-        """Stop waiting, because the node is leaving its epoch."""
         self.next_epoch = None
         self.deadline = FOREVER
 
 
 class Announcement:
-    """Schedules a node's epoch announcements with exponential backoff."""
+    """Schedules the announcements of a new epoch to its members and to those of the previous one.
+
+    A new member has no other way to discover the epoch, so every node that has learned of it
+    repeats the announcement, with exponential backoff, until the epoch is released.
+    """
 
     def __init__(self) -> None:
         self.deadline: Ns = FOREVER
@@ -119,11 +96,9 @@ class Announcement:
 
     @property
     def is_active(self) -> bool:
-        """True while an epoch is being announced."""
         return self.deadline != FOREVER
 
     def start(self, now: Ns) -> None:
-        """Start announcing a new epoch to all peers."""
         self.deadline = now
         self._wait = FIRST_WAIT
         self._informed.clear()
@@ -361,7 +336,11 @@ class Handover:
 
 
 class EpochExchange:
-    """Sends this node's newest epoch to the peers that lack it, and requests newer epochs."""
+    """Sends this node's newest epoch to the peers that lack it, and requests newer epochs.
+
+    When two nodes notice that their epoch numbers differ, the one that is ahead sends an
+    ``EpochKnown``, or the one that is behind sends an ``EpochRequest``.
+    """
 
     def __init__(self, known: KnownEpochs, handover: Handover, outbox: Outbox) -> None:
         self._known = known

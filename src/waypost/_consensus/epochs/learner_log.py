@@ -1,16 +1,7 @@
-"""The log of a learner, which is a node that replicates without running a core.
+"""The log of a learner, in memory and on its way to the disk.
 
-A *core* is the Raft or Paxos state machine of a voting member. ``snap`` describes the last entry
-that a snapshot covers, and ``entries`` follow it without a gap. Entries up to ``commit`` are
-committed. Later entries are left over from a stopped core and may be replaced.
-
-Entries are linked by checksums. The ``chain`` of an entry or a snapshot is the header checksum that
-the next entry must repeat.
-
-Track how much of a learner's log is on disk.
-
-A voting member's consensus protocol tracks this itself, but a learner (a non-voting node) does not
-run that protocol. Disk writes are numbered, and they become durable in that order.
+``entries`` follow ``snap`` without a gap. Entries up to ``commit`` are committed. Later entries are
+left over from a stopped core and may be replaced.
 """
 
 from collections import deque
@@ -30,11 +21,10 @@ class _WriteInFlight(NamedTuple):
 
 
 class LearnerWrites:
-    """The disk writes of a learner that have not finished, and the result of those that have."""
+    """Tracks how much of a learner's log is on disk, which a member's core does itself."""
 
     def __init__(self, durable: Index) -> None:
         self.durable = durable
-        """The index up to which the log is on disk."""
         self.in_flight: deque[_WriteInFlight] = deque()
 
     def started(self, seq: Seq, last: Index) -> None:
@@ -42,14 +32,11 @@ class LearnerWrites:
         self.in_flight.append(_WriteInFlight(seq, last))
 
     def persisted(self, seq: Seq) -> None:
-        """Record that all writes up to ``seq`` are durable."""
         while self.in_flight and self.in_flight[0].seq <= seq:
             self.durable = self.in_flight.popleft().last
 
 
 class LearnerLog:
-    """The log of a non-voting node, which copies committed entries from its peers."""
-
     def __init__(
         self,
         snap: SnapshotMeta,
@@ -71,7 +58,6 @@ class LearnerLog:
 
     @property
     def last(self) -> Index:
-        """The index of the last entry."""
         return self.snap.index + len(self.entries)
 
     @property
@@ -88,7 +74,6 @@ class LearnerLog:
         return self.entries[first - snap_index - 1 : last - snap_index]
 
     def snapshot_meta_at(self, index: Index) -> SnapshotMeta:
-        """Return the metadata for a snapshot taken at ``index``."""
         if index == self.snap.index:
             return self.snap
         entry = self.slice(index, index)[0]
@@ -157,7 +142,6 @@ class LearnerLog:
             chain = header.crc
 
     def _truncate(self, start: Index) -> None:
-        """Remove the entries from ``start`` onward."""
         assert start > self.commit, f"Committed entry {start} must not be removed."
         del self.entries[start - self.snap.index - 1 :]
         self._faulty = {index for index in self._faulty if index < start}
@@ -209,7 +193,6 @@ class LearnerLog:
         return truncate_from
 
     def with_commit(self, hard: HardState) -> HardState:
-        """Return a copy of ``hard`` with this log's commit index."""
         return HardState(hard.promised, hard.accepted, self.commit, hard.suspect)
 
 

@@ -1,26 +1,15 @@
-"""This node's copy of the replicated log, and the delivery of its committed entries.
+"""This node's copy of the log, the epochs that it knows, and the delivery of committed entries.
 
-An *epoch* is a part of the log with fixed members. It ends with a *Seal*, which is a log entry that
-describes the next epoch. A member of the epoch keeps its entries in a *core*, which runs the
-consensus protocol. Any other node is a *learner*, and copies committed entries into a learner log.
-A node always has exactly one of the two. ``Handover`` decides when to switch between them.
+A node always keeps its entries in exactly one place, either a core or a learner log. ``Handover``
+decides when to switch between them.
 
-This module performs no I/O. It queues each disk write, message and committed entry in a ``Step``
-for the *driver*, which is the code that executes the steps. An entry passes three indexes:
+Each disk write, message and committed entry is queued in a ``Step``. An entry passes three indexes:
 
 1. ``commit``: The cluster has agreed on the entry.
 2. ``delivered``: The entry is in a step for the driver.
 3. ``applied``: The driver has applied the entry to the state machine.
 
 An epoch never delivers entries that follow its first committed Seal.
-
-Track a node's current epoch and the newer epoch that it is catching up to, if any.
-
-All epochs belong to the same lineage (cluster history), and ``coming`` is always newer than
-``started``. An epoch is *released* once a quorum of its members has all earlier entries, and it
-then stays released.
-
-Wrap the messages of a consensus core for transport to the other members of its epoch.
 """
 
 from collections.abc import Callable, Sequence
@@ -57,7 +46,11 @@ The last argument is True if the node may become the first leader without an ele
 
 
 class KnownEpochs:
-    """The current and upcoming epochs of one node."""
+    """The current and upcoming epochs of one node.
+
+    Both have the same lineage, and ``coming`` is always newer than ``started``. An epoch that is
+    released stays released.
+    """
 
     def __init__(self, me: Nid, lineage: int, started: Epoch | None, coming: Epoch | None) -> None:
         """Begin with the epochs recorded on disk. ``coming`` is ignored unless it is newer."""
@@ -68,7 +61,7 @@ class KnownEpochs:
         self.coming: Epoch | None = None
         """The epoch that this node will start after it has fetched all earlier entries, or None."""
         self.newest_released = 0
-        """The number of the newest epoch in which a quorum is known to have all earlier entries."""
+        """The number of the newest epoch that is known to be released."""
         for epoch in (started, coming):
             if epoch is not None:
                 self.validate_lineage(epoch)
@@ -77,7 +70,6 @@ class KnownEpochs:
 
     @property
     def newest(self) -> Epoch | None:
-        """The newest known epoch, or None if no epoch is known."""
         return self.coming or self.started
 
     @property
@@ -88,7 +80,6 @@ class KnownEpochs:
 
     @property
     def is_released(self) -> bool:
-        """True if a quorum of the newest epoch's members has all entries from earlier epochs."""
         return 0 < self.newest_number <= self.newest_released
 
     @property
@@ -99,7 +90,6 @@ class KnownEpochs:
         return {nid: known[nid] for nid in sorted(known) if nid != self._me}
 
     def is_member(self, epoch: Epoch | None) -> bool:
-        """Return True if this node is a voting member of ``epoch``."""
         return epoch is not None and self._me in epoch.members
 
     def validate_lineage(self, epoch: Epoch) -> None:
@@ -121,10 +111,10 @@ class Envelopes:
     def __init__(self, known: KnownEpochs) -> None:
         self._known = known
         self.active_members: set[Nid] = set()
-        """The members that have sent a message in the current epoch. The owner updates the set."""
+        """The members that have sent a message in the current epoch. ``LocalLog`` updates the
+        set."""
 
     def wrap(self, messages: Sequence[tuple[Nid, CoreMessage]]) -> tuple[tuple[Nid, InEpoch], ...]:
-        """Return the (recipient, message) pairs with each message in an envelope."""
         epoch = self._known.started
         lineage = self._known.lineage
         active = self.active_members
@@ -199,7 +189,6 @@ class LocalLog:
 
     @property
     def durable(self) -> Index:
-        """The index up to which the log is on disk."""
         return self.core.status.durable if self.core is not None else self._learner_writes.durable
 
     def slice(self, first: Index, last: Index) -> Sequence[Entry]:
@@ -210,7 +199,6 @@ class LocalLog:
         return self.learner_log.slice(first, last)
 
     def snapshot_meta_at(self, index: Index) -> SnapshotMeta:
-        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if self.core is not None:
             return self.core.snap(index)
         assert self.learner_log is not None
@@ -219,7 +207,6 @@ class LocalLog:
     # Notifications from the driver
 
     def set_time(self, now: Ns) -> None:
-        """Advance the clock to ``now``."""
         assert now >= self.now, f"Time went backward from {self.now} to {now}."
         self.now = now
 
@@ -230,14 +217,12 @@ class LocalLog:
             self.core.set_disk_space(ok, has_reserve=has_reserve)
 
     def persisted(self, seq: Seq) -> None:
-        """Record that all writes up to ``seq`` are durable."""
         if self._learner_writes.in_flight:
             self._learner_writes.persisted(seq)
         if self.core is not None and seq > self._writes_before_core:
             self.core.persisted(self.now, seq - self._writes_before_core)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Discard the entries covered by a verified, durable snapshot."""
         if snap.index <= self.snap.index:
             return
 
@@ -415,10 +400,6 @@ class LocalLog:
             self.mark_released(epoch.number)
 
     def mark_released(self, number: int) -> None:
-        """Record that epoch ``number`` is *released*: a quorum of it has all earlier entries.
-
-        The cluster then no longer needs the nodes that were members of earlier epochs only.
-        """
         if number > self.known.newest_released:
             self.known.newest_released = number
             self._outbox.status_is_due = True
@@ -426,7 +407,6 @@ class LocalLog:
     # Changing the learner log
 
     def load_as_learner(self, boot: Boot, commit: Index) -> None:
-        """Create the learner log from the state recovered from disk."""
         self.learner_log = LearnerLog(boot.snap, boot.entries, commit, boot.faulty)
         self.commit = self.learner_log.commit
 
@@ -466,5 +446,4 @@ class LocalLog:
 
     @property
     def next_seq(self) -> Seq:
-        """The sequence number of the next write."""
         return self._outbox.seq + 1

@@ -1,31 +1,12 @@
-"""One node's view of the replicated log across all epochs.
+"""One node's interface to the replicated log, across all epochs.
 
-An *epoch* is a part of the log with fixed members and a fixed consensus protocol. It ends with a
-*Seal* entry. A voting member of the current epoch runs a *core*, which is that protocol. Every
-other node is a *learner*, which copies the committed log and never counts toward a quorum. An epoch
-is *released* once a quorum of its members has all earlier entries.
-
-``Member`` performs no I/O. The *driver* passes each input to it, then collects the resulting work
-with ``ready`` and executes it. ``Member`` only routes the inputs to its parts:
-
-* ``KnownEpochs`` holds the epoch that the node has started, and a newer one if it knows of one.
-* ``LocalLog`` holds the entries, in ``core`` on a voting member. On a learner, ``core`` is None.
-* ``Handover`` moves the node from one epoch to the next.
-* ``EpochExchange`` tells peers about the newest epoch, and asks them for newer ones.
-* ``CatchUp`` fetches entries while this node is a learner, and ``CatchUpSource`` answers the
-  requests of other learners.
-* ``PendingRequests`` gives every write and read exactly one result, even across epochs.
-* ``ReadIndexRequests`` asks the leader to confirm a learner's reads.
-* ``Outbox`` collects the output of all these parts until the driver calls ``ready``.
+The driver passes each input to ``Member``, then collects the resulting work with ``ready`` and
+executes it. ``Member`` only routes the inputs to its parts. Its ``LocalLog`` has a ``core`` on a
+voting member, and None instead on a learner.
 
 The module is independent of the consensus protocol, because ``make_core`` creates the cores. Time
 and randomness are passed in. Sources: Lamport, Malkhi and Zhou, "Stoppable Paxos" (2008);
 OmniPaxos (EuroSys 2023); Delos (OSDI 2020).
-
-Describe a node's role and log progress in the same way for voting members and learners.
-
-A voting member runs a *core* (the consensus protocol), which knows most of these facts. A *learner*
-only copies the log, so its facts come from its learner log and from the responses of its peers.
 """
 
 from collections.abc import Callable, Mapping
@@ -121,7 +102,8 @@ def _no_epoch(lineage: int) -> Epoch:
 class Member:
     """A node that takes part in the replicated log, as a voter or as a learner.
 
-    The code that drives this object must follow the rules in ``core.contract``.
+    The code that drives this object must follow the rules in ``core.contract``. The methods that a
+    ``Core`` has too are described there.
     """
 
     def __init__(
@@ -139,8 +121,7 @@ class Member:
         """Create a member from the state recovered from disk.
 
         ``applied`` is the last index that the state machine has applied, which is either
-        ``boot.snap.index`` or 0. ``lineage`` is the random id of this cluster's history, which
-        every message from a peer must match.
+        ``boot.snap.index`` or 0. Every message from a peer must have this ``lineage``.
         """
         assert me > 0, "A node id must be positive."
         self._me = me
@@ -182,7 +163,6 @@ class Member:
 
     @property
     def deadline(self) -> Ns:
-        """The latest time at which to call ``tick``."""
         core = self._log.core
         return min(
             FOREVER if core is None else core.deadline,
@@ -195,7 +175,6 @@ class Member:
 
     @property
     def status(self) -> MemberStatus:
-        """The current role and log progress."""
         return status_of(self._log, self._catch_up, self._catch_up_source)
 
     @property
@@ -234,7 +213,6 @@ class Member:
         self._exchange.greet(nid)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """Report that node ``nid`` has probably exited, because it refuses connections."""
         self._set_time(now)
         if self._log.core is not None:
             self._log.core.peer_ended(now, nid)
@@ -251,10 +229,6 @@ class Member:
         self._requests.append(core, now, payload, request_id, hint)
 
     def read(self, now: Ns, request_id: RequestId) -> None:
-        """Request the log index at which a linearizable read can be served.
-
-        The driver may use one request for several client reads.
-        """
         self._set_time(now)
         core = self._log.core
         if core is not None:
@@ -308,25 +282,21 @@ class Member:
         self._requests.seal(core, now, encode_proposed(proposed), request_id)
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Transfer leadership to ``to`` if this node is the leader."""
         self._set_time(now)
         if self._log.core is not None:
             self._log.core.transfer(now, to)
 
     def set_disk_space(self, ok: bool, *, has_reserve: bool = False) -> None:
-        """Report whether the disk has free space. See ``Core.set_disk_space``."""
         self._log.set_disk_space(ok, has_reserve=has_reserve)
 
     # Notifications from the driver
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Report that all writes up to ``seq`` are durable."""
         self._set_time(now)
         self._outbox.persisted(seq)
         self._log.persisted(seq)
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Report that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
         log = self._log
         assert log.applied <= index <= log.delivered, (
@@ -339,21 +309,17 @@ class Member:
             self._catch_up.applied(index)
 
     def snap(self, index: Index) -> SnapshotMeta:
-        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         return self._log.snapshot_meta_at(index)
 
     def compact(self, snap: SnapshotMeta) -> None:
-        """Discard the entries covered by a verified, durable snapshot."""
         self._log.compact(snap)
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
-        """Install a peer's snapshot that has been fully received, verified and made durable."""
         self._set_time(now)
         self._handover.install(src, snap, epoch)
         self._react_to_log_changes()
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, *, ok: bool) -> None:
-        """Report the result of a transfer requested by ``Step.send_snapshot``."""
         self._set_time(now)
         # The transfer was requested either for a learner or by the core.
         if not self._catch_up_source.snapshot_sent(to, ok=ok):
@@ -364,7 +330,6 @@ class Member:
         self._set_time(now)
 
     def tick(self, now: Ns) -> None:
-        """Run the timers that have expired by ``now``."""
         self._set_time(now)
         core = self._log.core
         if core is not None and now >= core.deadline:

@@ -1,13 +1,10 @@
-"""This module defines the log replication messages that nodes exchange.
+"""The log replication messages that nodes exchange.
 
 * ``InEpoch`` wraps a Raft or Paxos message between two members of one epoch.
 * ``EpochKnown`` announces the sender's newest epoch, and ``EpochRequest`` requests it.
 * ``Fetch`` is a learner's request for committed entries. The response, ``Fetched``, is sent as soon
   as there are new entries.
 * ``ReadIndexRequest`` is a learner's request for a read index, and ``IndexAt`` is the response.
-
-Every ``lineage`` field holds ``Epoch.lineage``, the random id that distinguishes this cluster's log
-from unrelated or diverged logs.
 
 Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
 Because messages may be lost, duplicated or reordered, they only report facts that are durable and
@@ -95,7 +92,6 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     age: Ns
     """The maximum age of the ``commit`` value when this message was sent, or ``UNKNOWN_AGE``."""
     released: bool
-    """See ``EpochKnown.released``."""
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
@@ -121,7 +117,6 @@ _decoder: msgspec.msgpack.Decoder[PeerMessage] = msgspec.msgpack.Decoder(PeerMes
 
 
 def encode_message(message: PeerMessage) -> bytes:
-    """Encode a peer message as MessagePack."""
     return _encoder.encode(message)
 
 

@@ -1,20 +1,11 @@
 """Track pending proposals and reads across epochs, so that each gets exactly one result.
 
-Each epoch has its own consensus *core*, which resolves the requests that were passed to it. When
-the epoch ends, the remaining requests are resolved here or moved to the next core.
+A core resolves the requests that were passed to it. When its epoch ends, the remaining requests are
+resolved here or moved to the next core. Batches that arrive while this node's Seal is pending are
+held back for the next epoch instead of being rejected.
 
-An epoch ends with a *Seal* entry. Batches that arrive while this node's Seal is pending are held
-back for the next epoch instead of being rejected.
-
-A leader also confirms reads on behalf of *learners* (non-voting nodes). The result of such a read
-is sent to the learner. All other results go to the *driver*, which is the code that makes this
-node's requests and performs its I/O.
-
-Linearizable reads on a learner, which requests the read index from the leader.
-
-A response is valid for a read only if the request was sent after the read arrived, so every request
-has its own number. The numbers start at a random value, so that a response from before a restart
-matches no request.
+A leader also confirms reads on behalf of learners, and sends those results to the learner. All
+other results go to the driver.
 """
 
 from collections.abc import Callable
@@ -48,8 +39,6 @@ that has lost its quorum rejects pending reads sooner, so the timeout only cover
 
 
 class PendingRequests:
-    """Tracks a node's proposals and reads until they complete."""
-
     def __init__(self, me: Nid, lineage: int, outbox: Outbox) -> None:
         self._me = me
         self._lineage = lineage  # The id of the cluster's history, which every message carries.
@@ -103,7 +92,6 @@ class PendingRequests:
         core.seal(now, payload, request_id)
 
     def read(self, core: Core, now: Ns, request_id: RequestId) -> None:
-        """Pass a read to the core for confirmation."""
         self._reading[request_id] = None
         core.read(now, request_id)
 
@@ -225,7 +213,12 @@ class PendingRequests:
 
 
 class ReadIndexRequests:
-    """Tracks the read index requests that are waiting for a response."""
+    """A learner's pending requests to the leader for a read index.
+
+    A response is valid for a read only if the request was sent after the read arrived, so every
+    request has its own number. The numbers start at a random value, so that a response from before
+    a restart matches no request.
+    """
 
     def __init__(
         self,
@@ -268,7 +261,6 @@ class ReadIndexRequests:
             self._outbox.reads_failed.append(request_id)
 
     def tick(self, now: Ns) -> None:
-        """Fail the requests that have timed out."""
         for number, (request_id, until) in list(self._pending.items()):
             if now < until:
                 self.deadline = until

@@ -1,8 +1,5 @@
 """Checks that must pass before an epoch's Seal is proposed.
 
-A *Seal* is the log entry that ends an epoch, so that the next one can have other members or another
-engine.
-
 If the next epoch's members could never form a quorum, the log would stop permanently. Every new
 member must therefore be connected and nearly caught up. An existing member may be down, for example
 because it is being replaced, as long as a quorum of the next epoch is up.
@@ -40,7 +37,6 @@ class LivePeers:
         self._last_contact: dict[Nid, Ns] = {}  # The time of each peer's last message.
 
     def record_contact(self, now: Ns, nid: Nid) -> None:
-        """Record that a message arrived from node ``nid``."""
         self._last_contact[nid] = now
 
     def at(self, now: Ns) -> Set[Nid]:

@@ -1,6 +1,4 @@
-"""The steps and status that a member returns to its driver.
-
-The ordered queue of steps, writes and messages that a member passes to its driver.
+"""The output of a member: its status, and the queue of steps that its driver executes.
 
 Writes are numbered without gaps, and steps are returned in creation order. Messages from a new
 epoch's core are held back until the start of the epoch is durable.
@@ -46,10 +44,6 @@ class MemberStatus(msgspec.Struct, frozen=True, gc=False):
     started: bool
     """True if this node has started ``epoch``. False while it is still fetching earlier entries."""
     released: bool
-    """True if a quorum of the members of ``epoch`` has all entries from earlier epochs.
-
-    Removed members can then shut down safely.
-    """
     last: Index
     durable: Index
     commit: Index
@@ -92,7 +86,6 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     The driver calls ``snapshot_sent`` when a transfer ends.
     """
     restore: SnapshotMeta | None = None
-    """A received snapshot that the driver must load before it applies any more entries."""
     status: MemberStatus | None = None
     """The new status, or None if it is unchanged or only the log indexes have advanced."""
     retired: bool = False
@@ -134,7 +127,6 @@ class Outbox:
         self._send.append((nid, message))
 
     def step(self, step: Step) -> None:
-        """Append a step to the queue."""
         self._steps.append(step)
 
     def write(self, write: Write, restore: SnapshotMeta | None = None) -> None:
@@ -164,7 +156,6 @@ class Outbox:
         return ()
 
     def persisted(self, seq: Seq) -> None:
-        """Record that all writes up to ``seq`` are durable."""
         assert seq <= self.seq, f"Write {seq} was never issued. The last write is {self.seq}."
         self.durable_seq = seq
         if self._gated and seq >= self._gate:
@@ -174,7 +165,6 @@ class Outbox:
     # Output for the driver
 
     def next_step(self) -> Step | None:
-        """Remove and return the oldest queued step, or None if the queue is empty."""
         return self._steps.popleft() if self._steps else None
 
     def take_remaining(self, status: MemberStatus | None, *, is_retired: bool) -> Step | None:

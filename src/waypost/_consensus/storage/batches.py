@@ -1,13 +1,4 @@
-"""Batches of encoded records that are ready to be written to a log segment.
-
-A *frame* is one encoded record. A *note* is a frame that is not a log entry, such as the record of
-a truncation or of a new epoch. ``records`` defines their byte layout.
-
-Encode writes as records of the write-ahead log, and track the state that they lead to.
-
-A *frame* is one encoded record. An *epoch* is a part of the log with fixed cluster members. This
-module performs no I/O.
-"""
+"""Encode writes as batches for a segment, and track the state that they lead to, without I/O."""
 
 from collections.abc import Iterator, Sequence
 
@@ -42,7 +33,6 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
     last: Index
     """The last index of the log after this batch."""
     notes: int
-    """The number of frames that are not log entries."""
 
     @property
     def padded_bytes(self) -> int:
@@ -107,15 +97,11 @@ class LogState(msgspec.Struct, gc=False):
     """The state of the log after a batch. A new segment file starts by repeating this state."""
 
     last: Index
-    """The index of the last entry."""
     last_checksum: int
     """The header checksum of that entry, or ``UNKNOWN_CHECKSUM``."""
     hard: HardState
-    """The node's promised and accepted ballots, and its commit index."""
     snapshot: SnapshotMeta
-    """The latest snapshot that the log has recorded."""
     epoch: Epoch | None
-    """The latest epoch that the node has started."""
     pending_epoch: Epoch | None
     """A newer epoch that the node knows of, but has not started yet."""
 

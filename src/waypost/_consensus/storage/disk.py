@@ -1,4 +1,4 @@
-"""The file operations that the storage layer needs, and their file system implementation.
+"""The file operations that the storage layer needs, and their file system implementations.
 
 A disk is one flat directory with these semantics:
 
@@ -11,11 +11,6 @@ A disk is one flat directory with these semantics:
   exit the process.
 
 Multiple threads may use a disk concurrently, as long as they use different files.
-
-A read-only view of the data directory of a stopped or running node.
-
-The view takes no lock, so files that a running node is writing may be incomplete. Recovery normally
-deletes temporary files left by a crash, but this view only hides them.
 """
 
 import contextlib
@@ -190,11 +185,9 @@ class RealDisk:
         self._keep_reserve()
 
     def read(self, file: File, offset: int, size: int) -> bytes:
-        """Read ``size`` bytes at ``offset``, or fewer if the file ends first."""
         return read_at(file, offset, size)
 
     def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-        """Write the buffers consecutively, starting at ``offset``."""
         for start in range(0, len(buffers), _BUFFERS_MAX):
             offset += write_at(file, buffers[start : start + _BUFFERS_MAX], offset)
 
@@ -263,14 +256,17 @@ def lock_holder(file: File) -> str:
 
 
 class ReadOnlyDisk:
-    """A ``Disk`` that never modifies files. Writes raise an error, and ``unlink`` is simulated."""
+    """A view of the data directory of a stopped or running node, on which writes raise an error.
+
+    The view takes no lock, so files that a running node is writing may be incomplete. Recovery
+    normally deletes temporary files left by a crash, but this view only hides them.
+    """
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self._root = Path(root)
         self._removed: set[str] = set()
 
     def names(self) -> list[str]:
-        """Return the sorted file names, except the lock file and files passed to ``unlink``."""
         names = {path.name for path in self._root.iterdir() if path.is_file()}
         return sorted(names - self._removed - {LOCK_NAME})
 
@@ -296,7 +292,6 @@ class ReadOnlyDisk:
         os.close(file)
 
     def read(self, file: File, offset: int, size: int) -> bytes:
-        """Read ``size`` bytes at ``offset``, or fewer if the file ends first."""
         return read_at(file, offset, size)
 
     def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:  # noqa: ARG002
@@ -309,7 +304,6 @@ class ReadOnlyDisk:
         raise _refusal(old)
 
     def unlink(self, name: str) -> None:
-        """Hide a file from ``names`` without deleting it."""
         self._removed.add(name)
 
     def sync_names(self) -> None:

@@ -1,9 +1,11 @@
-"""The byte layout of the write-ahead log's batches and local records.
+"""The byte layout of a segment: its header, its batches and their notes.
 
-A segment file starts with two 512-byte copies of its header (see ``heads``), followed by batches. A
-batch consists of a 56-byte header, frames, and filler up to the next multiple of 512 bytes. A frame
-is either a log entry or a *note*, which is a local record such as the hard state. All frames use
-the header described in ``waypost._consensus.core.entry``.
+A segment starts with two copies of its header, in separate sectors, so that a torn write or a
+damaged sector cannot destroy both. The header repeats the hard state and the latest snapshot
+metadata, so earlier segments can be deleted.
+
+A batch consists of a 56-byte header, frames, and filler up to the next multiple of 512 bytes. All
+frames use the header described in ``waypost._consensus.core.entry``.
 
 Two properties make damage recognizable:
 
@@ -12,14 +14,8 @@ Two properties make damage recognizable:
   field or payload happens to be zero there. Unwritten sectors read as zeros, which distinguishes a
   torn write from corruption (see ``sector_is_missing``).
 
-The functions are pure. They return None for an invalid record and leave its interpretation to
+The functions are pure. They return None for invalid data and leave its interpretation to
 ``recovery``.
-
-Encode and decode the segment header, which identifies the log and stores its prior state.
-
-The header is stored twice, in separate sectors, so that a torn write or a damaged sector cannot
-destroy both copies. It repeats the hard state and the latest snapshot metadata, so earlier segments
-can be deleted.
 """
 
 import struct
@@ -53,7 +49,6 @@ A crash can interrupt a write at any sector boundary, so batches are aligned to 
 BODY_START = 2 * SECTOR
 """The offset of the first batch in a segment."""
 BATCH_HEADER_BYTES = 56
-"""The size of a batch header in bytes. ``_BATCH`` defines the header layout."""
 
 # The kinds of local records. Log entries use the kinds below ``LOCAL_KINDS``.
 KIND_HARD = LOCAL_KINDS
@@ -90,8 +85,6 @@ _HEAD_MAGIC = b"WAYPOST\n"
 
 
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
-    """The header of a batch, which is a group of frames that are written atomically."""
-
     offset: int
     body_bytes: int
     frames: int
@@ -164,7 +157,6 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_note(self) -> bool:
-        """True if the frame is a local record rather than a log entry."""
         return self.header.kind >= LOCAL_KINDS
 
     @property
@@ -195,7 +187,6 @@ def encode_batch_header(
     frames_crc: int,
     notes: int,
 ) -> bytes:
-    """Encode the header of a batch."""
     tail = _BATCH_TAIL.pack(
         segment, offset, body_bytes, frames, durable_end, last, frames_crc, notes
     )
@@ -252,7 +243,6 @@ def frames_crc(frames: Sequence[bytes]) -> int:
 
 
 def encode_hard_state(hard: HardState) -> bytes:
-    """Encode the hard state (ballots, commit index and suspect flag) as a frame."""
     accepted = hard.accepted
     payload = _ACCEPTED.pack(accepted.epoch, accepted.round, accepted.node, 0)
     flags = _SUSPECT if hard.suspect else 0
@@ -260,28 +250,23 @@ def encode_hard_state(hard: HardState) -> bytes:
 
 
 def encode_truncate(start: Index) -> bytes:
-    """Encode a record that truncates the log from index ``start`` onward."""
     return pack(KIND_TRUNCATE, start, NO_BALLOT)
 
 
 def encode_snapmark(snap: SnapshotMeta) -> bytes:
-    """Encode a record that marks a snapshot as durable."""
     # The record has no payload, so the header's ``prev`` and ``flags`` fields carry the values.
     return pack(KIND_SNAPMARK, snap.index, snap.ballot, prev=snap.chain, flags=snap.kind)
 
 
 def encode_hole(index: Index) -> bytes:
-    """Encode a placeholder for an unreadable entry."""
     return pack(KIND_HOLE, index, NO_BALLOT)
 
 
 def encode_started(epoch: Epoch) -> bytes:
-    """Encode a log record stating that this node has started ``epoch``."""
     return pack(KIND_EPOCH, epoch.first, epoch.seal_ballot, encode_epoch(epoch))
 
 
 def encode_left(epoch: Epoch) -> bytes:
-    """Encode a log record stating that this node has left its old epoch to join ``epoch``."""
     return pack(KIND_LEFT, epoch.first, epoch.seal_ballot, encode_epoch(epoch))
 
 
@@ -394,7 +379,6 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     chain: int
     """The header checksum of the last entry before this segment, or 0 if unknown."""
     hard: HardState
-    """The node's ballots and commit index at the start of this segment."""
     snap: SnapshotMeta
     """The newest snapshot that was recorded before this segment."""
     previous: int

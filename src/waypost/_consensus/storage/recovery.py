@@ -1,10 +1,9 @@
 """Determine which parts of the log's segment files are valid after a crash.
 
-A segment is a sequence of batches, and a batch is a header followed by frames (records). Each batch
-header stores ``durable_end``, the offset up to which the segment had been synced when the batch was
-written. The meaning of damage depends on whether it lies in the part that is known to be synced:
+Each batch header stores ``durable_end``, the offset up to which the segment had been synced when
+the batch was written. The meaning of damage depends on whether it lies in the synced part:
 
-* Damage in the synced part hit data that was once durable. The affected entries are *faulty*. They
+* Damage in the synced part hit data that was once durable. The affected entries are faulty. They
   are never dropped, and must be fetched from a peer. If a batch header is damaged, the batch is
   scanned for frames that are still readable.
 * Damage after the synced part is *torn* if it includes a sector that was never written. A crash

@@ -1,42 +1,20 @@
-"""Rebuild the log from the records in its segment files, batch by batch, tolerating damage.
+"""Rebuild the log from the frames in its segments, batch by batch, tolerating damage.
 
-A segment file is a sequence of batches, and a batch is a header followed by frames. A *frame* is
-one stored record. It is either a log entry or a *note*, such as a truncation, the hard state
-(promised ballots and commit index) or the start of an epoch (a period with fixed cluster members).
-Each entry repeats the checksum of the entry before it.
+A *gap* is a run of unreadable bytes, which may have held any frames. An unreadable entry is never
+silently dropped. It is replaced by a placeholder and listed as faulty, so that the node fetches it
+from a peer.
 
-A ``Gap`` is a run of unreadable bytes, which may have held any frames:
-
-* Each entry that was lost in a gap is replaced by a placeholder and listed as *faulty*, so that the
-  node fetches it from a peer.
-* Whether a note was lost often shows only in later records, so ``Doubts`` tracks that question.
-  If entries may have been replaced by lost records, they become faulty too. If the latest hard
-  state or epoch may be lost, the log gets a ``suspicion``.
-
-This module performs no I/O. ``recovery`` decides which data may be dropped.
-
-The contents of the write-ahead log, as far as they have been read from disk at startup.
-
-The log is stored in a sequence of *segment* files. ``replay`` reads their records in order, and
-applies each record to a ``ReplayedLog``.
-
-An unreadable entry is never silently dropped. It is listed in ``faulty``, and a placeholder keeps
-the log contiguous if necessary.
-
-Track which records may have been lost in the unreadable parts of the write-ahead log.
-
-Besides entries, the log stores *notes*: truncations, the hard state (promised ballots and commit
-index) and the starts of epochs. A lost entry is easy to notice, because entries are numbered. A
-lost note is not, so each *gap* (a run of unreadable bytes) raises three doubts, which later records
-can clear:
+A lost entry is easy to notice, because entries are numbered. A lost note is not, so each gap raises
+three *doubts*, which later frames can clear:
 
 1. The gap may have truncated or replaced the uncommitted entries before it. This doubt is cleared
    if the next entry repeats the checksum of its predecessor.
 2. The gap may have held a newer hard state. A later hard state clears this doubt.
-3. The gap may have started a new epoch. A later epoch record clears this doubt, and so does a later
-   hard state whose promise belongs to a known epoch.
+3. The gap may have started a new epoch. A later note of an epoch clears this doubt, and so does a
+   later hard state whose promise belongs to a known epoch.
 
-``replay`` reports each of these events to ``Doubts``, and acts on the doubts that remain.
+If the first doubt remains, those entries become faulty too. If another one remains, the log gets a
+``suspicion``. This module performs no I/O, and ``recovery`` decides which data may be dropped.
 """
 
 from collections.abc import Sequence
@@ -71,8 +49,6 @@ UNKNOWN_CHECKSUM = 0
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """A problem found in a file, and its location."""
-
     file: str
     offset: int
     what: str
@@ -92,10 +68,9 @@ class ReplayedLog:
 
         # The latest value of each record that is not an entry
         self.hard = HardState()
-        """The node's promised ballots and its commit index."""
         self.snapshot = NO_SNAPSHOT
         self.epoch: Epoch | None = None
-        """The latest epoch (period with fixed cluster members) that the node has started."""
+        """The latest epoch that the node has started."""
         self.announced_epoch: Epoch | None = None
         """The latest epoch that the node has recorded before it could start that epoch."""
 
@@ -117,7 +92,6 @@ class ReplayedLog:
 
     @property
     def last(self) -> Index:
-        """The index of the last entry."""
         return self.first - 1 + len(self.entries)
 
     def checksum_at(self, index: Index) -> int:
@@ -246,7 +220,6 @@ class Doubts:
             self.epoch.gap = None
 
     def on_epoch(self) -> None:
-        """Handle an intact record of the start of an epoch."""
         self.epoch.clear()
 
     def on_no_note_lost(self) -> None:
@@ -261,7 +234,6 @@ class Doubts:
         self.epoch.clear()
 
     def take_entries(self) -> DoubtfulEntries | None:
-        """Return the doubt about entries, if any, and clear it."""
         entries = self.entries
         self.entries = None
         return entries

@@ -4,8 +4,8 @@
 and the operator's options into a ``Boot``, which is the state from which the node starts.
 
 There are three kinds of damage. Whole segments may be missing or unreadable. Single entries may be
-*faulty*, which means that they are known to exist but cannot be read. Finally, there may be signs
-that other acknowledged writes were lost. The node reacts as follows:
+faulty. Finally, there may be signs that other acknowledged writes were lost. The node reacts as
+follows:
 
 * If the operator accepts the data loss, the node starts with the intact beginning of the log.
 * Otherwise, if whole segments are missing or unreadable, the node refuses to start.
@@ -38,8 +38,6 @@ _ANY_SEGMENT = "wal-*.log"
 
 
 class RecoveredDirectory(msgspec.Struct, frozen=True):
-    """The state recovered from a data directory."""
-
     boot: Boot
     log: ReplayedLog
     segments: tuple[tuple[str, SegmentHead], ...]
@@ -49,7 +47,6 @@ class RecoveredDirectory(msgspec.Struct, frozen=True):
     highest_number: int
     """The highest segment number used so far."""
     warnings: tuple[str, ...]
-    """Warnings about the damage that was found."""
     newest_marker: str
     """The name of the empty file that names the newest segment, or "" if there is none."""
 
@@ -197,10 +194,7 @@ def _signs_of_lost_writes(log: ReplayedLog, file: str, last: Index) -> list[Dama
 
 
 def _pending_epoch(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
-    """Return the newest recorded epoch if this node has not started it yet, or else None.
-
-    An *epoch* is a part of the log with fixed cluster members.
-    """
+    """Return the newest recorded epoch if this node has not started it yet, or else None."""
     newest_number = log.epoch.number if log.epoch is not None else 0
     pending: Epoch | None = None
     for epoch in (log.announced_epoch, snap_epoch):

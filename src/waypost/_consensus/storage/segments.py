@@ -1,4 +1,4 @@
-"""Manage the log's segment files: the sealed segments, the active segment and a spare.
+"""Name, read and write the segment files of the log.
 
 Batches are appended to the *active* segment. A *sealed* segment is an older one that is complete,
 and the *spare* is the file that will become the next active segment.
@@ -17,8 +17,6 @@ active segment::
 
 After ``StorageFailed``, all operations are rejected and the process must exit. The content of
 batches is handled by ``wal``.
-
-Name, list and read the segment files that make up the write-ahead log.
 """
 
 import errno
@@ -72,7 +70,6 @@ def segment_name(number: int) -> str:
 
 
 def segment_number(name: str) -> int:
-    """Return the number in a segment's file name."""
     return int(name.removeprefix("wal-").removesuffix(".log"), 16)
 
 
@@ -151,9 +148,7 @@ class LogPosition(msgspec.Struct, frozen=True, gc=False):
     previous_checksum: int
     """The header checksum of the entry before ``first``, or 0 if it is unknown."""
     hard: HardState
-    """The node's promised ballots and its commit index."""
     snapshot: SnapshotMeta
-    """The latest snapshot that the log has recorded."""
 
 
 class Predecessor(msgspec.Struct, frozen=True, gc=False):
@@ -206,10 +201,7 @@ class Segments:
         self._preparing = threading.Lock()  # Guards ``_spare``.
         self.sealed: list[tuple[str, SegmentHead]] = []  # Ordered from oldest to newest.
         self.newest_marker = ""
-        """The name of an empty file that is named after the newest segment, or "" if there is none.
-
-        Without this file, a log that has lost its newest segment would look intact.
-        """
+        """The name of the ``NEWEST`` file, or "" if there is none."""
 
         # The active segment
         self.name = ""
@@ -242,12 +234,10 @@ class Segments:
 
     @property
     def is_open(self) -> bool:
-        """True if there is an active segment."""
         return self._file != _NO_FILE
 
     @property
     def first(self) -> Index:
-        """The first index of the active segment."""
         return self._head.first
 
     @property
@@ -380,7 +370,6 @@ class Segments:
         disk.sync_names()
 
     def _has_length(self, file: File, length: int) -> bool:
-        """Return True if ``file`` is at least ``length`` bytes long."""
         last_byte = self._disk.read(file, max(length - 1, 0), 1)
         return bool(last_byte)
 
@@ -505,7 +494,6 @@ class Segments:
         del self.sealed[:count]
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete segments that are no longer needed."""
         for name in names:
             self._disk.unlink(name)
         self._disk.sync_names()

@@ -1,9 +1,5 @@
 """The write-ahead log, which makes the writes of the consensus protocol durable in order.
 
-The log is a sequence of *segment* files, of which only the newest is written to. Besides entries,
-it records the *hard state* (promised ballots and commit index), snapshots and *epochs* (parts of
-the log with fixed cluster members).
-
 ``write`` combines any number of writes into one batch, using one ``pwritev`` of the already encoded
 frames and one ``fdatasync``. A batch is atomic, so recovery always returns the state after a whole
 number of writes (guarantee D3 in ``waypost._consensus.core.contract``).
@@ -48,13 +44,10 @@ Each segment is read into memory at startup, so segments are kept small.
 
 
 def random_id() -> int:
-    """Return a random nonzero 64-bit integer."""
     return int.from_bytes(os.urandom(8), "little") or 1
 
 
 class Wal:
-    """A node's write-ahead log."""
-
     def __init__(self, segments: Segments, recovered: RecoveredDirectory) -> None:
         """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
         log = recovered.log
@@ -127,7 +120,6 @@ class Wal:
 
     @property
     def needs_segment(self) -> bool:
-        """True if the active segment is half full and the next segment is not prepared yet."""
         return self._segments.needs_spare
 
     def has_room(self, size: int) -> bool:

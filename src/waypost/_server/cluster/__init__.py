@@ -1,11 +1,23 @@
-"""Cluster bootstrap, membership changes, backups and recovery.
+"""Makes nodes a cluster: startup, membership, the links between nodes, backups and recovery.
 
-``startup`` builds a node with its engine and its peers. ``membership`` changes the members or the
-engine, for which ``epoch_changes`` proposes the next epoch (see ``design/epochs.md``). While a
-member is unreachable, ``member_search`` looks for it, and ``second_registry`` keeps a replacement
-with an empty disk from serving a registry of its own.
+``startup`` opens a node. It reads the ``data_directory``, has a new node find its cluster through
+``bootstrap``, and creates the engine and the node's ``Cluster`` (``peer_nodes``). From then on,
+``Cluster`` passes each frame from a peer to the object that handles it.
 
-A learner fetches the committed log and serves clients, but no epoch lists it. ``peer_health``
-introduces the learners to each other, ``learners`` decides which ones a node advertises, and
-``client_rebalance`` moves clients to them.
+When the leader's process dies:
+
+1. The transport reports the closed connection to ``Cluster``. ``peer_link_lost`` fails or retries
+   the writes that were forwarded to the leader, and ``peer_exited`` tells the engine.
+2. The members elect a leader (see ``waypost._consensus``), with messages that pass through
+   ``log_replication``. If the machine has only fallen silent, the election timeout starts this.
+3. ``peer_health`` reports the missing member as a problem, and ``member_search`` looks for it.
+4. When the member returns, it gets the entries that it lacks, or else a ``snapshot_transfer``.
+   ``client_counts`` moves clients back to it.
+
+Before a planned shutdown, ``leadership`` hands over first. ``membership`` changes the members.
+
+A *diskless* node has no data directory, and keeps its data in etcd. A node's *hello* is its
+handshake message, with its id (``nid``), name and address. ``Peers.present`` has the hellos of the
+connected peers, and ``src`` is the id of the peer that sent a message. A *claim* is a cluster's
+notice that it expects one of its members at an address (see ``second_registry``).
 """

@@ -1,25 +1,18 @@
 """Find the cluster of a new node, or bootstrap one together with its peers.
 
 The nodes of an initial cluster (``--cluster``) poll each other for an existing cluster. If all
-other nodes report that they have none, the node with the lowest name creates the first epoch (the
-initial membership) from the node ids in their responses. It stores the epoch before announcing it,
-and the other nodes store it before they start. A node that finds a cluster without its own node id
-follows that cluster as a non-voting learner. This happens if the node started late or its disk was
-wiped.
+other nodes report that they have none, the node with the lowest name creates the first epoch from
+the node ids in their responses. It stores the epoch before announcing it, and the other nodes store
+it before they start. A node that finds a cluster without its own node id follows that cluster as a
+learner. This happens if the node started late or its disk was wiped.
 
-Until the node has a cluster, its native port serves only bootstrap requests and returns
-``Unavailable`` to clients.
+The nodes are not connected as peers yet, so each request has a connection of its own. Until a node
+has a cluster, its native port serves only these requests, and returns ``Unavailable`` to clients.
 
 Invariants: Each data directory gets a random node id, so a node with a wiped disk counts as a new
 node and cannot contradict the votes that it cast before. An initial cluster bootstraps at most
 once, because only one of its nodes may do so, and only after *every* node has reported that it has
 no cluster.
-
-Send and serve the requests that nodes exchange before they are connected as peers.
-
-Each request has a connection of its own. ``send_request`` asks a node for its cluster,
-``redeem_invite`` asks for the cluster secret, and ``StartupConnection`` is the server side of a
-node that has no cluster yet.
 """
 
 import asyncio
@@ -95,7 +88,6 @@ class NewNode(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     nid: int
-    """The node id."""
     address: str
     members: dict[str, str]
     """The address of each node in the initial cluster by name, or empty if ``--join`` is used."""
@@ -112,10 +104,6 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     epoch: Epoch
     released: bool
-    """True if the epoch no longer depends on the members of the previous epoch.
-
-    This is the case once a majority of its own members has stored all earlier entries.
-    """
     addresses: dict[int, str] = {}
     """The node addresses that the responding peer reported, by node id."""
     bootstraps_secured: bool
@@ -179,14 +167,12 @@ class _ClusterSearch:
 
     @property
     def request_frame(self) -> bytes:
-        """The encoded bootstrap request frame."""
         node = self.node
         names = sorted(node.members)
         request = BootstrapRequest(PEER_VERSION, node.nid, node.name, node.address, names)
         return encode_frame(BOOTSTRAP, 1, peer_frames.encode(request))
 
     async def poll(self, address: str) -> None:
-        """Poll one peer until a cluster is found."""
         while not self.outcome.done():
             try:
                 response, key = await send_request(address, self.request_frame, self.keys)
@@ -209,14 +195,12 @@ class _ClusterSearch:
                 del self._without_cluster[name]
 
     async def keep_logging(self) -> None:
-        """Periodically log which nodes this node is waiting for."""
         while True:
             await asyncio.sleep(_LOG_EVERY_S)
             log.warning("%s", self.waiting_message)
 
     @property
     def waiting_message(self) -> str:
-        """A message that lists the peers that this node still needs, and their last errors."""
         missing = [name for name in self.node.members if name not in self._known_names]
         if missing:
             awaited = ", ".join(missing)
@@ -378,7 +362,6 @@ class _ClusterSearch:
 
 
 def _response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
-    """Build the bootstrap response of a node that belongs to a cluster."""
     epoch = encode_epoch(cluster.epoch)
     return BootstrapResponse(
         version=PEER_VERSION,
@@ -417,8 +400,6 @@ async def redeem_invite(address: Address, fingerprint: str, invited: Invited) ->
 
 
 class _SingleRequestConnection(asyncio.Protocol):
-    """A connection for a single request and its response."""
-
     def __init__(self) -> None:
         self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
         """The received data. An empty chunk means that the connection has closed."""

@@ -1,10 +1,4 @@
-"""Exchange the number of connected clients with the other nodes.
-
-The counts have two uses. ``client_rebalance`` uses them to move clients to nodes that have fewer.
-A count from a *learner*, which is a node that follows the log without voting, also shows that the
-learner is ready for clients. A node that stops sends None instead of a count.
-
-Move clients from overloaded nodes to nodes with fewer clients.
+"""Exchange client counts with the other nodes, and move clients to the nodes that have fewer.
 
 Clients that fail over to another node do not return on their own. Without rebalancing, the last
 node to restart would have no clients, and the next node failure could affect most of them.
@@ -14,20 +8,9 @@ restart already moves clients repeatedly. If a node is clearly above or below it
 then redirect their surplus at a steady rate. Each node moves only its own surplus, so the cluster
 as a whole never moves too many clients. Members and learners get the same share.
 
-This module does no I/O and reads no clock.
-
-Track which learners serve clients.
-
-A *learner* is a node that copies the log and serves clients, but does not vote. The log lists only
-the voting members, so a node learns about the learners from their own reports.
-
-A learner connects to the members, and each member introduces its learners to each other. All nodes
-are therefore connected to each other, and other code can treat a learner like any other peer.
-
-A node *offers* a learner by including it in the addresses that it gives to its clients. It does so
-only while that learner is near (see ``NEAR_NS``) and reports that it is ready.
-
-This module does no I/O and reads no clock.
+The log lists no learners, so a learner's count is also the sign that it is ready for clients. A
+node that stops sends None instead. A node *offers* a learner by including it in the addresses that
+it gives to its clients, and does so only while that learner is ready and near (see ``NEAR_NS``).
 """
 
 import logging
@@ -101,8 +84,6 @@ telling the cluster.
 
 
 class ClientRebalance:
-    """Tracks the client counts of a node's peers and decides which clients to move."""
-
     def __init__(self, random: Callable[[], float]) -> None:
         """``random`` must return numbers in [0, 1)."""
         self._random = random
@@ -115,7 +96,6 @@ class ClientRebalance:
         """The number of clients to move per second, or 0 if no rebalance is under way."""
 
     def reported(self, address: str, clients: int, now_ns: int) -> None:
-        """Record the client count that the node at ``address`` reported."""
         self._reports[address] = clients, now_ns
 
     def retain(self, addresses: Container[str]) -> None:
@@ -201,7 +181,6 @@ class Learners:
         self._ready[hello.name] = ReadyLearner(hello, now_ns)
 
     def stopped(self, name: str) -> None:
-        """Record that a learner has moved its clients and stopped."""
         self._ready.pop(name, None)
 
     def heard_within(self, age_ns: int, now_ns: int) -> dict[str, ReadyLearner]:
@@ -220,8 +199,6 @@ class Learners:
 
 
 class ClientCounts:
-    """Sends this node's client count, and tracks the counts of its peers."""
-
     def __init__(
         self,
         me: PeerHello,
@@ -278,7 +255,6 @@ class ClientCounts:
         self._rebalance.retain({hello.address for hello in self._peers.present})
 
     def serving_learners(self) -> set[str]:
-        """Return the names of the learners that may have clients."""
         return self._learners.serving(self._clock())
 
     def known_learners(self) -> list[ReadyLearner]:

@@ -1,8 +1,4 @@
-"""Describe the cluster and its nodes for ``waypost cluster status``.
-
-A *member* is a node that votes, and a *learner* follows the log without voting. A node's *hello* is
-the handshake message with its id (``nid``), name and address.
-"""
+"""Describe the cluster and its nodes, as one node sees them, for ``waypost cluster status``."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -35,8 +31,6 @@ _THIS_NODE: Final = 0
 
 
 class ClusterStatus:
-    """Builds one node's view of the cluster."""
-
     def __init__(
         self,
         me: PeerHello,
@@ -58,7 +52,6 @@ class ClusterStatus:
         self._known_learners = known_learners
 
     def state(self) -> ClusterState:
-        """Return the cluster's state as seen by this node."""
         status = self._engine.member_status
         me = self._me
         epoch = status.epoch
@@ -162,5 +155,4 @@ class ClusterStatus:
 
 
 def peer_of(hello: PeerHello) -> Peer:
-    """Build an entry for the member list from a peer's handshake message."""
     return Peer(hello.name, hello.address, hello.key)

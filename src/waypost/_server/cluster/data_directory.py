@@ -1,18 +1,11 @@
-"""The identity file of a data directory, which stores the cluster id, node id and node name.
+"""A node's data directory: its identity file, the checks before a start, and the watch on its log.
 
-The file is written atomically, before any other data. Its last field is a checksum of the bytes
-before that field. A file without a checksum is accepted, so that it can be recreated by hand.
+The identity file has the cluster id, the node id and the node name. It is written atomically,
+before any other data. Its last field is a checksum of the bytes before that field. A file without a
+checksum is accepted, so that it can be recreated by hand.
 
-Check the names, types and permissions of the files in a data directory before a node uses it.
-
-The module that reads a file checks its content. The faults that are common to all files are found
-here, so that each of them produces one error that names the file and the fix.
-
-Detect that the log files of a running node were deleted, moved or replaced.
-
-Writes to a deleted file succeed for as long as the file is open, so the node would otherwise keep
-acknowledging writes that no restart can recover. A periodic check is enough. A check after each
-write would save nothing, because the deletion also destroys the writes that preceded it.
+The module that reads a file checks its content. ``check_data_files`` finds the faults that are
+common to all files, so that each of them produces one error that names the file and the fix.
 """
 
 import asyncio
@@ -54,13 +47,11 @@ _FILES: Final = (
     f"{IDENTITY}*",
     LOCK_NAME,
 )
-"""The name patterns of the files at the top of a data directory."""
 _FOLDER_FILES: Final = {
     KEYS: ("*-secret", "staged-*", "node.pem"),
     AUDIT: ("*.jsonl",),
     f"{AUDIT}/access": ("*.jsonl",),
 }
-"""The name patterns of the files in each subdirectory."""
 _NO_FILE_TYPE: Final = 0
 """A file mode that is neither a directory nor a regular file."""
 _BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG
@@ -85,7 +76,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     A node whose data directory was wiped is therefore treated as a new node.
     """
     epoch: Epoch | None = None
-    """The epoch (cluster configuration) at the time when this node joined or bootstrapped."""
+    """The epoch at the time when this node joined or bootstrapped."""
     addresses: dict[int, str] = {}
     """The address of each node by node id, at the time when this node joined the cluster.
 
@@ -113,7 +104,6 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def generate_nid() -> int:
-    """Generate a random, nonzero 32-bit node id."""
     return secrets.randbelow((1 << 32) - 1) + 1
 
 
@@ -141,7 +131,6 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
 
 
 def unreadable_identity(directory: str, why: str) -> CorruptData:
-    """Build the error for an identity file that is missing or damaged."""
     return CorruptData(
         f"{directory}/{IDENTITY} cannot be used ({why}). Restore it from a backup, or recreate it "
         f'as {{"format": {FORMAT}, "cluster": "<16 hex digits>", "node": "<name>", "nid": '
@@ -305,7 +294,12 @@ def _user_name(uid: int) -> str:
 
 
 class WatchedDisk(RealDisk):
-    """A data directory that remembers which log segments it should contain."""
+    """A data directory that notices when its log segments are deleted, moved or replaced.
+
+    Writes to a deleted file succeed for as long as the file is open, so the node would otherwise
+    keep acknowledging writes that no restart can recover. A periodic check is enough. A check after
+    each write would save nothing, because the deletion also destroys the writes that preceded it.
+    """
 
     def __init__(self, root: str) -> None:
         super().__init__(root)

@@ -5,9 +5,6 @@ among the surviving data directories, comparing the epoch, the ballot of the las
 length. That log contains every entry that any survivor knows to be committed. It is cut before
 the first entry that cannot be applied.
 
-An *epoch* is a section of the log with a fixed membership, and a *ballot* identifies the term of
-the leader that wrote an entry. A *lineage* is a random id that tells unrelated logs apart.
-
 A *forced epoch* is then written to the directories of the survivors that have exactly this log, and
 they become its members. The epoch has a higher number than all earlier ones and a new lineage, so
 messages and nodes from the old cluster are never accepted by the new one. It starts from a snapshot
@@ -71,7 +68,6 @@ class Recovery(msgspec.Struct, frozen=True):
     last: Index
     """The index of the last retained entry."""
     known_committed: Index
-    """The highest index that is known to be committed."""
     is_needed: bool
     """False if the surviving nodes form a majority and only need to be restarted.
 
@@ -83,7 +79,6 @@ class Recovery(msgspec.Struct, frozen=True):
 
     @property
     def members(self) -> list[str]:
-        """The names of the nodes that form the new cluster."""
         return [survivor.name for survivor in self.survivors if survivor.is_taken]
 
 
@@ -184,7 +179,6 @@ def force(recovery: Recovery) -> None:
 
 
 def _retained_state(recovery: Recovery) -> Catalog:
-    """Return the catalog after the last retained entry."""
     directory = recovery.source.directory
     boot = recovery.source.boot
     intact = {each.index: each.file for each in directory.snapshots if not each.damage}

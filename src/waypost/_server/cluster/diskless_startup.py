@@ -1,7 +1,6 @@
-"""Start a diskless node, which has no data directory and keeps its data in etcd.
+"""Start a diskless node.
 
-An *epoch* is a section of the log with fixed members and a fixed engine. The etcd modules are
-imported inside the functions, so that only a node that uses etcd loads them.
+The etcd modules are imported inside the functions, so that only a node that uses etcd loads them.
 """
 
 import contextlib
@@ -30,8 +29,6 @@ from waypost.errors import Invalid
 
 
 class _Registry(NamedTuple):
-    """A registry that is stored in etcd."""
-
     peer_cluster_id: str
     """The cluster id that the nodes use among themselves, and that names their keys in etcd."""
     epoch: Epoch

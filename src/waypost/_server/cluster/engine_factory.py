@@ -1,10 +1,4 @@
-"""Create a node's engine, and the consensus core for each epoch.
-
-An *epoch* is a section of the log with fixed members and a fixed consensus protocol, whose name is
-``epoch.engine``. A *core* is the state machine of that protocol. The ``MemberEngine`` runs one core
-after the other. ``Boot`` is the stored state from which a core starts, and the *lineage* is the id
-of the log's history.
-"""
+"""Create a node's engine, and the core that ``epoch.engine`` names for each epoch."""
 
 from collections.abc import Callable
 from typing import Final
@@ -87,7 +81,6 @@ def create_engine(
 def make_core(
     me: int, epoch: Epoch, boot: Boot, *, may_lead_first: bool, now: int, settings: Settings
 ) -> Core:
-    """Create the consensus state machine for the engine that ``epoch`` specifies."""
     if epoch.engine == ALONE:
         return SoloCore(me, boot)
 
@@ -131,7 +124,6 @@ def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> M
 
 
 def single_node_epoch(lineage: int, nid: int, name: str) -> Epoch:
-    """Build the first epoch of a node without peers."""
     return Epoch(
         lineage=lineage,
         number=1,

@@ -8,8 +8,7 @@ The first of these cases that applies gives the node its secret:
 4. The node is new and must be secured, so it generates a secret.
 5. Otherwise, the node runs without a secret.
 
-The *present* secret is the one in use. A *staged* secret is stored but not in use yet, and a
-*retired* secret has been replaced by a rotation. A *fingerprint* identifies a secret.
+``security`` explains the states of a secret.
 """
 
 import asyncio

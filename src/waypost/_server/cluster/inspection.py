@@ -4,9 +4,6 @@ A directory is read in the same order as at startup: the newest intact snapshot,
 Damage is reported but not repaired. ``contents`` describes the registry at the last entry known to
 be committed. A node with peers may have later entries, and only its cluster can decide whether
 those are committed.
-
-A ``Boot`` is the state that a node would start with. ``boot.snap`` is the position of its snapshot,
-``boot.hard`` has its stored commit index, and ``boot.faulty`` lists the unreadable entries.
 """
 
 import fnmatch
@@ -195,7 +192,6 @@ def is_alone(epoch: Epoch | None) -> bool:
 
 
 def ballot_text(ballot: Ballot) -> str:
-    """Format a ballot as ``epoch.round.node``."""
     return f"{ballot.epoch}.{ballot.round}.{ballot.node:x}"
 
 
@@ -275,13 +271,10 @@ def _cluster_and_node_ids(head: SegmentHead | None, newest: SnapshotInfo | None)
 
 
 class _Snapshots(NamedTuple):
-    """The snapshot files of a data directory."""
-
     reports: list[SnapshotFile]
     newest_file: str
     """The name of the newest intact file, or "" if there is none."""
     newest: SnapshotInfo | None
-    """The metadata of that file."""
 
 
 def _examine_snapshots(disk: ReadOnlyDisk, names: list[str]) -> _Snapshots:

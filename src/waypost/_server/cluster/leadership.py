@@ -1,8 +1,4 @@
-"""Choose the best member to lead the cluster, and transfer leadership to it.
-
-Nodes are identified by their id (``nid``). In the engine's status, ``last`` is the index of this
-node's last log entry, and ``matches`` has the last index that each peer is known to have.
-"""
+"""Choose the best member to lead the cluster, and transfer leadership to it."""
 
 import asyncio
 from collections.abc import Callable
@@ -68,7 +64,6 @@ class Leadership:
         self._clock = clock
 
     def leads(self) -> bool:
-        """Return True if this node is the leader."""
         return self._engine.member_status.leader == self._me
 
     def follows(self) -> bool:

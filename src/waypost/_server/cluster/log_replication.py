@@ -28,7 +28,6 @@ _FORWARDING: Final = (FORWARD, FORWARDED, FORWARD_FAILED)
 _TO_SENDER: Final = (STREAM_WANT, STREAM_DONE)
 _TO_RECEIVER: Final = (STREAM_BEGIN, STREAM_CHUNK, STREAM_END)
 LOG_FRAMES: Final = frozenset((MEMBER, *_FORWARDING, *_TO_SENDER, *_TO_RECEIVER))
-"""The kinds of frames that ``LogReplication.take`` handles."""
 
 
 class LogReplication:
@@ -66,12 +65,10 @@ class LogReplication:
         self._peers.flush()
 
     def send_snapshot(self, nid: int, index: int) -> None:
-        """Send the newest snapshot to a peer."""
         self._sender.begin(nid, index, self._engine.member_status.epoch)
 
     @property
     def is_receiving_snapshot(self) -> bool:
-        """Whether this node is receiving a snapshot from a peer."""
         return self._receiver.is_busy
 
     def take(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
@@ -90,10 +87,8 @@ class LogReplication:
             self._engine.receive(src, messages)
 
     def lost(self, nid: int) -> None:
-        """Fail any snapshot transfer to a peer that has disconnected."""
         self._sender.lost(nid)
 
     async def close(self) -> None:
-        """Abort the snapshot transfers."""
         await self._sender.close()
         await self._receiver.close()

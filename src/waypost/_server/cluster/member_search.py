@@ -7,8 +7,7 @@ line does no harm. Once a quorum is connected, the leader stores the new address
 ``Membership.keep_addresses``).
 
 A missing member may also have been replaced by a machine with an empty disk, which would start a
-second, empty registry. The node therefore sends a *claim* to the member's address, which tells such
-a machine to exit (see ``second_registry``).
+second, empty registry. The node therefore sends claims to the member's address.
 """
 
 import asyncio
@@ -46,8 +45,6 @@ class _Move(NamedTuple):
 
 
 class MemberSearch:
-    """One node's search for its missing members."""
-
     def __init__(
         self,
         engine: MemberEngine,

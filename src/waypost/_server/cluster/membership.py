@@ -1,24 +1,12 @@
-"""Report and change the cluster's membership, as requested by ``waypost cluster``.
+"""Change the cluster's members or engine, as requested by ``waypost cluster`` and ``--join``.
 
-The leader handles all requests, and other nodes forward requests to the leader. This module decides
-what the new members are, and ``epoch_changes`` commits them as the next *epoch*, which is a section
-of the log with fixed members and a fixed engine.
+Other nodes forward each request to the leader. The leader decides what the new members are, and
+commits them as the next epoch (see ``design/epochs.md``). Before an epoch that uses etcd, each
+reachable member runs a *preflight* check, which verifies that it can use etcd.
 
 If a node was started with ``--join`` or restarted with an empty disk, it first catches up with the
 log. The node then requests membership until it is accepted. If an unreachable member has the same
 name, the new node replaces that member.
-
-A node that follows the log without being a member is a *learner*. A node's *hello* is the handshake
-message with its id (``nid``), name and address.
-
-Commit a change of the cluster's members or engine, on the leader.
-
-An *epoch* is a section of the log with fixed members and a fixed engine. A change ends the current
-epoch and starts the next one (see ``waypost._consensus.epochs.member``). An epoch is *released*
-once a majority of its members has stored all entries of the earlier epochs.
-
-Before a change to an epoch that uses etcd, each reachable member runs a *preflight* check, which
-verifies that the member can use etcd.
 """
 
 import asyncio
@@ -90,8 +78,6 @@ Credentials are not allowed, because they are configured separately on each node
 
 
 class Membership:
-    """Handles membership requests on one node."""
-
     def __init__(
         self,
         me: PeerHello,
@@ -482,5 +468,4 @@ class Membership:
 
 
 def _names_of(members: dict[int, Peer]) -> str:
-    """List the members' names for a message."""
     return ", ".join(sorted(repr(peer.name) for peer in members.values()))

@@ -14,8 +14,6 @@ DEFAULT_NAME: Final = "local"
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The startup configuration of a node."""
-
     name: str = DEFAULT_NAME
     data_dir: str = ""
     """The directory for the log and snapshots. If empty, all data is kept in memory."""

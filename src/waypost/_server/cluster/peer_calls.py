@@ -1,7 +1,7 @@
 """Request-response calls between nodes.
 
-For example, a renewal is sent to the session's owner, a membership change is sent to the leader,
-and a drain waits for the watchers on every node.
+For example, a renewal is sent to the session's coordinator, a membership change is sent to the
+leader, and a drain waits for the watchers on every node.
 
 Invariants: Every call returns the peer's response, or raises ``Unavailable`` if the peer is lost or
 too slow. Each node limits the number of calls that it handles concurrently.
@@ -26,10 +26,7 @@ from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, Way
 log = logging.getLogger("waypost.cluster")
 
 RENEW: Final = "renew"
-"""The RPC that renews a session on the node that owns the session.
-
-The request body is the session id.
-"""
+"""The RPC that renews a session on its coordinator. The request body is the session id."""
 SEEN: Final = "seen"
 """The RPC that waits until a service's watchers on a node have acknowledged a revision."""
 CLUSTER: Final = "cluster"
@@ -66,8 +63,6 @@ CallHandler = Callable[[int, bytes], Awaitable[bytes]]
 
 
 class PeerCalls:
-    """The outgoing and incoming peer calls of one node."""
-
     def __init__(self, send: Send, name_of: Callable[[int], str]) -> None:
         self._send = send
         self._name_of = name_of
@@ -79,13 +74,11 @@ class PeerCalls:
         self._is_closed = False
 
     def serve(self, method: str, handler: CallHandler) -> None:
-        """Register the handler for a method."""
         self._handlers[method] = handler
 
     async def call(
         self, nid: int, method: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
     ) -> bytes:
-        """Call a method on the node with the id ``nid``, and return the response body."""
         self._last_request_id += 1
         request_id = self._last_request_id
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -110,7 +103,6 @@ class PeerCalls:
         self._send(nid, CALL, peer_frames.encode(PeerCall(_ONE_WAY, method, body)))
 
     async def _deliver(self, src: int, method: str, body: bytes) -> bytes:
-        """Run this node's handler for a method, and return its response."""
         handler = self._handlers.get(method)
         if handler is None:
             raise Unavailable(f"This node does not support the peer call {method!r}. Upgrade it.")
@@ -147,7 +139,6 @@ class PeerCalls:
             task.cancel()
 
     def _resolve(self, src: int, request_id: int, body: bytes, error: WaypostError | None) -> None:
-        """Complete an outgoing call with ``body``, or with ``error`` if there is one."""
         waiting = self._waiting.get(request_id)
         if waiting is None:
             return

@@ -1,8 +1,8 @@
 """Wait until the watchers on the other nodes have seen that an instance is draining.
 
-A *drain* takes an instance out of service, and completes once the clients that watch the service
-have confirmed the revision with that change. Those clients may be connected to any node, so the
-draining node asks each peer with the ``SEEN`` call.
+A drain completes once the clients that watch the service have confirmed the revision with that
+change. Those clients may be connected to any node, so the draining node asks each peer with the
+``SEEN`` call.
 """
 
 import asyncio
@@ -34,8 +34,6 @@ _decode_seen = msgspec.msgpack.Decoder(tuple[Confirmations, list[str]]).decode
 
 
 class PeerDrains:
-    """Sends and handles the ``SEEN`` calls of one node."""
-
     def __init__(
         self,
         node: Node,

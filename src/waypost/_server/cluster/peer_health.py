@@ -2,18 +2,11 @@
 
 Every node regularly sends its peers its own log position and the members that it cannot reach. Each
 node therefore also knows about broken links between other members, and a lagging member is detected
-even if the leader's record of its progress is wrong. The reports also carry the cluster time and
-the wall clock, measure the round trip, and introduce the learners to each other.
+even if the leader's view of its progress is wrong. The reports also carry the cluster time and the
+wall clock, and measure the round trip.
 
-A *member* is a node that votes, and a *learner* follows the log without voting. ``nid`` is a node
-id, and ``src`` is the id of the node that sent a report.
-
-Measure the round trip to each peer from periodic reports, without synchronized clocks.
-
-Each report carries the sender's monotonic time and an *echo*. The echo is the time in the
-recipient's latest report, plus how long ago that report arrived. For example, node A sends a report
-at its time 100. Node B sends its next report 50 after that one arrived, with the echo 150. If B's
-report arrives at A's time 154, the two reports spent 4 in transit.
+A learner connects to the members, and each member introduces its learners to each other in these
+reports. All nodes are therefore connected, and other code can treat a learner like any other peer.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -36,7 +29,6 @@ NO_ECHO: Final = 0
 """The echo for a peer from which no report has arrived yet."""
 
 HEALTH: Final = "share health"
-"""The name of the one-way peer call that carries a ``HealthReport``."""
 REPORT_EVERY_S: Final = 0.5
 """The interval between reports. Several reports can be late before ``AWAY_NS`` has passed."""
 BEHIND_NS: Final = 5_000_000_000
@@ -47,7 +39,13 @@ The value is well above the replication delay of a slow disk or link.
 
 
 class RoundTrips:
-    """The round trips between this node and its connected peers, by node id."""
+    """Measures the round trip to each peer, by node id, without synchronized clocks.
+
+    Each report carries the sender's monotonic time and an *echo*. The echo is the time in the
+    recipient's latest report, plus how long ago that report arrived. For example, node A sends a
+    report at its time 100. Node B sends its next report 50 after that one arrived, with the echo
+    150. If B's report arrives at A's time 154, the two reports spent 4 in transit.
+    """
 
     def __init__(self) -> None:
         self.shortest_ns: dict[int, int] = {}
@@ -56,12 +54,10 @@ class RoundTrips:
         """For each peer, the time in its latest report minus the arrival time."""
 
     def echo_ns(self, nid: int, now_ns: int) -> int:
-        """Return the echo for a report that is sent to a peer now."""
         offset_ns = self._offsets_ns.get(nid)
         return NO_ECHO if offset_ns is None else now_ns + offset_ns
 
     def record(self, nid: int, *, sent_ns: int, echo_ns: int, now_ns: int) -> None:
-        """Record the time and the echo in a report that has just arrived from a peer."""
         self._offsets_ns[nid] = sent_ns - now_ns
         # An echo that was meant for this node's previous process can lie in the future.
         if NO_ECHO < echo_ns <= now_ns:
@@ -78,9 +74,7 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The state of the sending node."""
 
     applied: int
-    """The index of the last entry that the sender has applied."""
     durable: int
-    """The index of the last entry that the sender has stored durably."""
     unreachable: list[int]
     """The ids of the members with which the sender has no working connection in both directions."""
     cluster_ms: int
@@ -90,7 +84,7 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sent_ns: int
     """The sender's monotonic time."""
     echo_ns: int
-    """The value from which the recipient computes the round trip (see ``round_trips``)."""
+    """The value from which the recipient computes the round trip (see ``RoundTrips``)."""
     learners: dict[int, tuple[str, str]]
     """From a member, the name and address of each learner that is connected to it."""
 
@@ -165,9 +159,7 @@ class PeerHealth:
         self._me = peers.me.nid
 
         self._reports: dict[int, _MemberReport] = {}
-        """The latest report of each member."""
         self._learners: dict[int, _LearnerPosition] = {}
-        """The latest reported position of each learner."""
         self._connected_ns: dict[int, int] = {}
         """The last time at which both connections to each member worked, or when it was added."""
         self._targets: dict[int, _Target] = {}
@@ -180,7 +172,6 @@ class PeerHealth:
         calls.serve(HEALTH, self._take_report)
 
     async def run(self) -> None:
-        """Check the members and send reports until the task is canceled."""
         while True:
             await wakeups().sleep(REPORT_EVERY_S)
             self._check(self._clock())
@@ -188,7 +179,6 @@ class PeerHealth:
                 self.send_report(hello.nid)
 
     def send_report(self, nid: int) -> None:
-        """Send this node's state to a peer."""
         writes = self._node.writes
         engine = self._engine
         cluster_ms = writes.cluster_ms(self._clock()) if writes.cluster_clock.is_running else 0
@@ -317,7 +307,6 @@ class PeerHealth:
         return members | learners | {self._me: own}
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield the unreachable members, the broken links and the lagging nodes."""
         members = self._engine.members
         yield from self._link_problems(members)
         yield from self._lag_problems(members)

@@ -1,10 +1,4 @@
-"""Connect a node to its peers, and dispatch incoming frames to the appropriate handlers.
-
-A *member* is a node that votes, and a *learner* follows the log without voting. A *diskless* node
-has no data directory and keeps its data in etcd. A node's *hello* is the handshake message with its
-id (``nid``), name and address. ``Peers.present`` has the hellos of the connected peers, and ``src``
-is the id of the peer that sent a message.
-"""
+"""Connect a node to its peers, and pass incoming frames to their handlers."""
 
 import asyncio
 import logging
@@ -83,8 +77,7 @@ class Cluster:
         """Start connecting to the peers.
 
         ``snapshots`` is None on a diskless node. ``addresses`` has the peers' addresses that the
-        node learned when it joined. ``on_claim`` receives a *claim*, which is another cluster's
-        notice that it expects a member at this node's address. If it is None, claims are ignored.
+        node learned when it joined. If ``on_claim`` is None, claims are ignored.
         """
         self._me = me
         self._node = node
@@ -144,7 +137,6 @@ class Cluster:
         engine.runner.on_change.append(self._reconnect)
 
     def join(self) -> None:
-        """Start a task that sends a join request once this node has caught up with the log."""
         self._start(self.membership.join(), "request to join the cluster")
 
     def search(self, configured: Iterable[str]) -> None:
@@ -166,7 +158,6 @@ class Cluster:
         self._tasks.append(self._node.problems.watch(asyncio.create_task(work), name))
 
     async def close(self) -> None:
-        """Stop the background tasks and close all peer connections."""
         await cancel_all(self._tasks)
         self.calls.close()
         if self._has_handed_over:
@@ -176,7 +167,6 @@ class Cluster:
         await self.peers.close()
 
     async def hand_over(self) -> None:
-        """Transfer leadership to another node if this node is the leader."""
         self._has_handed_over = True
         await self.membership.leadership.hand_over()
 
@@ -186,13 +176,11 @@ class Cluster:
         return f"{nid:08x}" if known is None else known.name
 
     async def forward_renewal(self, name: str, session: str) -> None:
-        """Forward a session renewal to the node that owns the session."""
         await self.call(name, RENEW, session.encode())
 
     async def call(
         self, name: str, method: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
     ) -> bytes:
-        """Call a method on the named node and return the response body."""
         nids = [hello.nid for hello in self.peers.present if hello.name == name]
         if not nids:
             raise Unavailable(f"Node {name} is not connected. Try again in a moment.")
@@ -211,7 +199,6 @@ class Cluster:
     async def all_seen(
         self, service: str, revision: int, deadline_ms: int, instance_id: str = ""
     ) -> Drained:
-        """Wait until all watchers of a service on the other nodes have applied ``revision``."""
         return await self._drains.all_seen(service, revision, deadline_ms, instance_id)
 
     def members(self) -> list[MemberView]:
@@ -231,18 +218,15 @@ class Cluster:
             self.calls.send_oneway(hello.nid, method, body)
 
     async def handle(self, request: ClusterRequest) -> ClusterState:
-        """Perform a client's membership request and return the cluster's state."""
         state = await self.membership.handle(request)
         return msgspec.structs.replace(state, unready_reason=self._node.unready_reason)
 
     # Called by the node
 
     def send_frame(self, nid: int, kind: int, body: bytes) -> bool:
-        """Send a frame with forwarded writes. Return False if the node is not connected."""
         return self.peers.send(nid, kind, body)
 
     def clock_offset_s(self) -> float:
-        """Return how far the median of the members' wall clocks is ahead of this node's."""
         return self._health.clock_offset_s()
 
     def last_contact_ns(self, name: str) -> int:
@@ -263,7 +247,6 @@ class Cluster:
         return members | ready_learners | introduced_learners
 
     def learner_addresses(self) -> tuple[str, ...]:
-        """Return the addresses of the learners that this node's clients should use."""
         return self._client_counts.learner_addresses(self._health.round_trips.shortest_ns)
 
     @property
@@ -272,16 +255,11 @@ class Cluster:
         return any(self.peers.present) and not self._node.is_cut_off
 
     def share_clients(self, own: int) -> list[str]:
-        """Send this node's client count to the peers.
-
-        Return one target address for each client that should be redirected to another node.
-        """
         return self._client_counts.report_and_rebalance(own)
 
     # New connections
 
     def accept(self, transport: asyncio.Transport, body: bytes) -> None:
-        """Take over a connection that another node has opened."""
         self.peers.accept(transport, body)
 
     @property
@@ -294,7 +272,6 @@ class Cluster:
         return self._node.catalog.trust.is_reopened and self._node.keys.is_optional
 
     def validate_peer(self, nid: int, key: bytes) -> None:
-        """Raise ``Invalid`` unless ``key`` is authorized for the node id ``nid``."""
         self._node.catalog.trust.validate_peer(nid, key, self._engine.members)
 
     @property
@@ -344,7 +321,6 @@ class Cluster:
         return peer_frames.encode(response)
 
     def handle_claim(self, transport: asyncio.BaseTransport, body: bytes) -> None:
-        """Handle another cluster's notice that it expects a member at this node's address."""
         if self._on_claim is not None:
             self._on_claim(transport, body)
 
@@ -388,7 +364,6 @@ class Cluster:
         self._engine.peer_connected(src)
 
     def peer_disconnected(self, src: int) -> None:
-        """Fail the pending calls and any snapshot transfer to a peer that has disconnected."""
         self.calls.lost(src)
         self._health.round_trips.forget(src)
         self._client_counts.forget_departed()
@@ -428,7 +403,6 @@ class _Channel:
 def own_hello(
     config: NodeConfig, node: Node, cluster: str, nid: int, *, has_disk: bool
 ) -> PeerHello:
-    """Build the message with which a node identifies itself to its peers."""
     return PeerHello(
         version=PEER_VERSION,
         cluster=cluster,

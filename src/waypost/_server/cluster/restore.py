@@ -1,8 +1,8 @@
 """Create a new data directory from a snapshot file.
 
 The result is a single-node cluster that continues from an unused revision. The cluster id, node id
-and log history id (lineage) are all new, so other nodes and clients cannot mistake the restored
-cluster for the old one. The directory has a temporary name until all of its contents are durable.
+and lineage are all new, so other nodes and clients cannot mistake the restored cluster for the old
+one. The directory has a temporary name until all of its contents are durable.
 """
 
 import os

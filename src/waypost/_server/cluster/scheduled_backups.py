@@ -34,7 +34,6 @@ RETRY_S: Final = 60.0
 One minute is short enough to recover quickly and long enough not to flood the log with errors.
 """
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
-"""The format of the time in a backup's file name."""
 
 
 class _Retention(NamedTuple):
@@ -117,7 +116,6 @@ class ScheduledBackups:
         return min((age_s for age_s in ages_s if age_s >= 0), default=None)
 
     def schedule(self) -> BackupSchedule:
-        """Return the interval and the age of the latest backup."""
         age_s = time.monotonic() - self._saved_s
         return BackupSchedule(self._every_s, age_s if self._has_backup else None)
 

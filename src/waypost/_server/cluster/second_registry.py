@@ -74,7 +74,6 @@ async def send_claim(address: str, claim: Claim, keys: NodeKeys) -> None:
 
 
 def claimed_error(identity: DirectoryIdentity, data_dir: str) -> Invalid:
-    """Build the error for a data directory whose node has accepted a claim."""
     name = identity.node
     return Invalid(
         f"The node at {identity.claimed_by} belongs to an existing cluster that expects its member "

@@ -1,15 +1,16 @@
-"""Distribute and rotate the cluster secret, with which the nodes authenticate each other.
+"""Distribute and rotate the cluster secret, and record in the log which nodes the cluster trusts.
 
-A secret changes in two steps so that no node is locked out. First every node stages the new secret,
-and then one log entry activates it. An *open* cluster, which has no secret, gets its first secret
-in the same way. The log contains only the *fingerprint* of a secret, never the secret itself.
+A secret changes in two steps so that no node is locked out. First every node *stages* the new
+secret, which means that it stores it without using it. Then one log entry activates it. An *open*
+cluster, which has no secret, gets its first secret in the same way. The log contains only the
+fingerprint of a secret, never the secret itself.
 
 Each node stores its secrets in its ``NodeKeys``:
 
     present     The secret with which the nodes authenticate.
-    staged      New secrets that the log has not activated yet (see ``SecretStaging``).
+    staged      New secrets that the log has not activated yet.
     given       The secret from ``--secret-file``, which is staged at startup if it is new.
-    previous    The secret that a rotation has replaced. Clients may still use its fingerprint.
+    previous    The secret that a rotation has *retired*. Clients may still use its fingerprint.
 
 The log's decisions are in ``catalog.trust``, and each node updates its ``NodeKeys`` to match:
 
@@ -17,21 +18,6 @@ The log's decisions are in ``catalog.trust``, and each node updates its ``NodeKe
     previous      The replaced secret. It is cleared when the rotation is finished.
     is_reopened   Whether an admin lets nodes connect without the secret again. The node stores
                   this as ``NodeKeys.is_optional``.
-
-Send a new cluster secret to the other nodes before the cluster starts to use it.
-
-The nodes authenticate each other with the cluster secret. To *stage* a secret is to store it on a
-node without using it yet. Once the nodes have staged it, ``ClusterSecurity`` activates it with a
-log entry. That entry contains only the secret's *fingerprint*, which does not reveal the secret.
-
-Record in the log which nodes the cluster trusts.
-
-In a cluster with a secret, each node also has a key pair of its own. *Key* here means the hash of a
-node's public key. The log records the key when the node is *admitted*, and revokes it permanently
-when the node is *dismissed*. ``catalog.trust`` has the result.
-
-An *epoch* is a section of the log with fixed members, so every membership change starts a new one.
-A *learner* is a node that follows the log without being a member.
 """
 
 import contextlib
@@ -66,8 +52,6 @@ The interval is short so that a removed node loses access quickly.
 
 
 class ClusterSecurity:
-    """Manages the cluster secret on one node."""
-
     def __init__(self, node: Node, engine: MemberEngine, peers: Peers, calls: PeerCalls) -> None:
         self._node = node
         self._secrets = node.keys
@@ -129,8 +113,7 @@ class ClusterSecurity:
         """Replace the cluster secret, and return the names of the peers that received it.
 
         ``text`` is the new secret, or empty to generate one. The recipients are the members that
-        are not named in ``without``, and the learners that are named in ``learners``. A learner
-        is a node that copies the log, but does not vote.
+        are not named in ``without``, and the learners that are named in ``learners``.
         """
         self._require_disks()
         secret = ClusterSecret(text or generate_cluster_secret())
@@ -364,12 +347,16 @@ class ClusterSecurity:
 
 
 class TrustedNodes:
-    """Keeps the node keys in the log consistent with the cluster's members and learners."""
+    """Keeps the node keys in the log consistent with the cluster's members and learners.
+
+    In a cluster with a secret, each node also has a key pair of its own. *Key* here means the hash
+    of a node's public key. The log records the key when the node is *admitted*, and revokes it
+    permanently when the node is *dismissed*.
+    """
 
     def __init__(
         self, node: Node, engine: MemberEngine, peers: Peers, principal: Principal
     ) -> None:
-        """Create the recorder, which writes to the log as ``principal``."""
         self._node = node
         self._engine = engine
         self._peers = peers

@@ -1,20 +1,16 @@
-"""Open and close a node's links to all remote sites, and keep two links from copying one site.
+"""Replicate the instances and routing rules of the remote sites, as a read-only client of each.
 
-A *site* is a separate registry, and a *link* keeps a local replica of one (see ``site_link``).
-
-Replicate the instances and routing rules of a remote site, as a read-only client of that site.
-
-Such a connection is called a link. Every node has its own links, so no leader is required. Each
+Such a connection is called a *link*. Every node has its own links, so no leader is required. Each
 connection starts with a snapshot, because the token's grants may have changed. The link polls the
 remote node's status several times per second. A status response arrives after all earlier changes,
 so it gives an upper bound on the age of the replica.
 
-Events are queued and applied in chunks. When a link recovers, all local nodes receive a snapshot
-simultaneously, and blocking their event loops to apply it would cause a leader election.
+Events are queued, and ``site_updates`` applies them in chunks. When a link recovers, all local
+nodes receive a snapshot simultaneously, and blocking their event loops to apply it would cause a
+leader election.
 
-Invariant: A service changes only by complete revisions and is never emptied because a link is down.
-
-A queue of asynchronous steps that one task runs in order.
+Invariants: A service changes only by complete revisions and is never emptied because a link is
+down. No two links copy the same cluster.
 """
 
 import asyncio
@@ -100,7 +96,6 @@ class StepQueue:
         return self._queue.qsize()
 
     def put(self, step: Step) -> None:
-        """Add a step to the end of the queue."""
         self._queue.put_nowait(step)
 
     async def wait_for_queued(self) -> None:
@@ -328,7 +323,6 @@ class SiteLink:
     async def _handle_event(
         self, connection: NodeConnection, kind: int, watch_id: int, body: bytes
     ) -> None:
-        """Handle one event of a watch."""
         if watch_id != self._watch_id:
             return
 
@@ -382,8 +376,6 @@ class SiteLink:
 
 
 class SiteLinks:
-    """The connections through which one node replicates all remote sites."""
-
     def __init__(self, addresses: Mapping[str, str]) -> None:
         """Create one connection per remote site. ``addresses`` maps names to connection strings."""
         self._own_cluster = ""

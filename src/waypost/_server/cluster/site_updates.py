@@ -46,7 +46,6 @@ class SiteUpdater:
     def __init__(self, site: Site) -> None:
         self._site = site
         self.changed_at_s = 0.0
-        """The time at which the replica was last updated."""
         self._snapshot: Updates = {}
         """The instances of a snapshot that has not arrived completely yet."""
         self._rules: dict[ServiceName, RoutingRule | None] = {}
@@ -54,7 +53,6 @@ class SiteUpdater:
         self._held: Updates = {}
         """The updates that are held back until the hold ends."""
         self._held_since_s = -math.inf
-        """The time at which the latest hold began."""
         self._unconfirmed: set[InstanceKey] = set()
         """The usable instances that the remote site lists as unconfirmed."""
 
@@ -71,7 +69,6 @@ class SiteUpdater:
         return bool(self._snapshot)
 
     def add_snapshot_part(self, records: Iterable[Record]) -> None:
-        """Collect instances for ``apply_snapshot``."""
         if not self.is_receiving_snapshot:
             # A watch that lags gets another snapshot, which may lack some of these instances.
             self._unconfirmed = set()
@@ -79,7 +76,6 @@ class SiteUpdater:
             self._add_record(self._snapshot, record)
 
     def discard_snapshot(self) -> None:
-        """Drop the instances and rules that have been collected."""
         self._snapshot = {}
         self._rules = {}
 
@@ -141,11 +137,9 @@ class SiteUpdater:
         self._held_since_s = time.monotonic()
 
     def are_held_updates_due(self) -> bool:
-        """Return True if the hold has ended, and some updates are still held."""
         return bool(self._held) and not self._is_holding()
 
     async def apply_held(self) -> None:
-        """Apply the updates that were held back during a hold."""
         held = self._held
         self._held = {}
         await self._update(self._site.revision, held, {})

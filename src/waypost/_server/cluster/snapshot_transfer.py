@@ -10,8 +10,8 @@ Only the node that began a transfer can resume it, because the snapshots that tw
 the same index may differ in their bytes. Another node has to start from the beginning, and may do
 so once the first sender has fallen silent.
 
-A *stream* is the number that a sender gives to one attempt. Every frame carries it, so that both
-sides can ignore the frames of an earlier attempt. ``snap`` is a snapshot's position in the log.
+Every frame carries the number of its attempt in the field ``stream``, so that both sides can ignore
+the frames of an earlier attempt.
 
 Invariants: A node receives at most one snapshot at a time and sends at most one to each peer, with
 at most ``WINDOW`` chunks in flight. Each chunk is verified with CRC-32, and the whole snapshot with
@@ -102,8 +102,6 @@ class _Attempts(NamedTuple):
 
 
 class SnapshotSender:
-    """The outgoing snapshot transfers of this node, at most one per peer."""
-
     def __init__(
         self,
         store: SnapshotStore,
@@ -188,7 +186,6 @@ class SnapshotSender:
         raise CorruptData("This node's snapshot is unreadable. The node will send a new one.")
 
     def take(self, src: int, kind: int, body: bytes) -> None:
-        """Handle a frame from a receiver."""
         transfer = self._transfers.get(src)
         if kind == STREAM_WANT:
             want = peer_frames.decode_stream_want(body)
@@ -230,12 +227,10 @@ class _OutgoingSnapshot:
         """True if the receiver did not respond to the offer in time."""
 
     def on_request(self, offset: int) -> None:
-        """Record that the receiver has all bytes before ``offset``."""
         self._wanted_offset = offset
         self._progress.set()
 
     def on_done(self, done: StreamDone) -> None:
-        """Record that the transfer has completed or was aborted."""
         self._outcome = done
         self._progress.set()
 
@@ -342,7 +337,6 @@ class _ChunkReader:
 
     @property
     def digest(self) -> bytes:
-        """The SHA-256 hash of all bytes read so far."""
         return self._sha.digest()
 
     def read(self, size_max: int = CHUNK_BYTES) -> bytes:
@@ -367,8 +361,6 @@ class _ChunkReader:
 
 
 class SnapshotReceiver:
-    """Receives snapshots from peers, one at a time."""
-
     def __init__(
         self,
         store: SnapshotStore,
@@ -393,7 +385,6 @@ class SnapshotReceiver:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a snapshot is being received."""
         return self._incoming is not None
 
     def take(self, src: int, kind: int, body: bytes) -> None:
@@ -508,7 +499,6 @@ class _IncomingSnapshot:
         self.writer = writer
         self.offset = 0
         self.requested_s = time.monotonic()
-        """The time at which the receiver last requested a chunk."""
         self._sha = hashlib.sha256()
 
     @property

@@ -1,23 +1,12 @@
-"""Open a node by loading its data directory and starting its engine.
+"""Open a node: load its data directory, establish its identity, and start its engine.
 
-A node keeps its data in a data directory, in memory, or in etcd (see ``diskless_startup``). The
-*identity* of a data directory says which node and cluster it belongs to (see ``startup_identity``).
+A node keeps its data in a data directory, in memory, or in etcd (see ``diskless_startup``). A data
+directory belongs to one node, and a node with a different name cannot use it. If its identity file
+names no cluster yet, the node first joins or bootstraps one. The lineage equals the cluster id
+until a disaster recovery assigns a new one.
 
-An *epoch* is a section of the log with fixed members and a fixed engine. The *lineage* is an id for
-the log's history. It equals the cluster id until a disaster recovery assigns a new lineage.
-
-Establish at startup who a node is and which cluster it belongs to.
-
-A data directory belongs to one node. Its *identity* file has the cluster id, the node id (``nid``)
-and the node name, and a node with a different name cannot use the directory. If the identity has no
-cluster yet, the node first joins or bootstraps a cluster (see ``bootstrap``).
-
-An *epoch* is a section of the log with fixed members and a fixed engine.
-
-Delay the start of a node's client listeners until the node has caught up with its peers.
-
-A node without any data waits indefinitely. A restarted node waits only for a limited time, and
-then serves the state from its disk.
+The client listeners start only after ``wait_for_peers``. A node without any data waits there
+indefinitely. A restarted node waits for a limited time, and then serves the state from its disk.
 """
 
 import asyncio

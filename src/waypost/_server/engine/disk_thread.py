@@ -138,10 +138,6 @@ class DiskThread:
         self._thread.start()
 
     def submit(self, write: Write) -> None:
-        """Queue a write for the disk thread.
-
-        When the write is durable, the ``on_durable`` callback is called on the event loop.
-        """
         self._queue.put(write)
 
     def note_applied(self, index: int) -> None:

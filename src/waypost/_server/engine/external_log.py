@@ -1,7 +1,7 @@
-"""The interface between ``MemberEngine`` and a log that is stored outside the cluster.
+"""The interface between the engine and an external log, whose implementation is imported late.
 
-An external log has no leader, so every node appends directly. ``etcd.external_log`` contains the
-implementation. An *epoch* is a part of the log that has one set of members and one kind of storage.
+An external log has no leader, so every node appends directly. ``etcd.epoch_connection`` implements
+both protocols.
 """
 
 from collections.abc import Iterator

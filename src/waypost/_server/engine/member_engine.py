@@ -1,18 +1,4 @@
-"""The production engine for a single node, a cluster member or a learner.
-
-``MemberEngine`` is the interface through which the rest of the server uses the log. It reports the
-status of the log, and passes requests and events to the consensus *member*, a state machine that
-does no I/O. A ``MemberRunner`` then performs the I/O that the member asks for.
-
-The *sink* is the part of the node that applies committed entries and receives the results of its
-requests. An *epoch* is a part of the log that has one set of members and one kind of storage.
-
-The log is stored in one of three ways:
-
-- On the node's disk, if the node has a ``storage``.
-- In etcd, which is called an *external log*. The node may keep a copy in its own ``storage``.
-- Only in memory, if the node has neither.
-"""
+"""The interface through which the rest of the server uses the log."""
 
 import asyncio
 import logging
@@ -232,7 +218,6 @@ class MemberEngine:
         return self._fresh_ns
 
     def _refresh_fresh_ns(self, status: MemberStatus) -> None:
-        """Replace the cached ``fresh_ns`` when the member reports a new status."""
         self._fresh_ns = status.fresh
         self._fresh_at_ns = self._time.clock()
 
@@ -262,7 +247,6 @@ class MemberEngine:
 
     @property
     def applied(self) -> int:
-        """The index of the last applied entry."""
         return self._driver.applied
 
     @property
@@ -284,7 +268,6 @@ class MemberEngine:
         return self._storage is None or self._storage.wal.has_room(size + RESERVE_MARGIN_BYTES)
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield the current problems of the log and its storage."""
         yield from self._health.problems()
         if self._driver.status.role == "recovering":
             yield NodeProblem("MemberBehind", "critical", RECOVERING, self._name)
@@ -295,7 +278,6 @@ class MemberEngine:
     # Requests from the local node
 
     def append(self, payload: bytes, request_id: int) -> None:
-        """Propose a log entry."""
         if not self._health.is_writable and self._storage is not None:
             # Although the disk is full, the entry may fit into the log's preallocated space.
             self._member.set_disk_space(ok=False, has_reserve=self.has_room(len(payload)))
@@ -325,7 +307,7 @@ class MemberEngine:
             await self._external_logs.require_private(self.runner.external.epoch.settings)
 
     def transfer(self, to: int) -> None:
-        """Transfer leadership to node ``to`` if the local node is the leader."""
+        """Transfer leadership, if this node is the leader."""
         self.runner.feed(self._member.transfer, to)
 
     def begin_epoch(self, epoch: Epoch) -> None:
@@ -333,7 +315,6 @@ class MemberEngine:
         self.runner.feed(self._member.begin_epoch, epoch)
 
     def snapshot(self) -> "asyncio.Task[None]":
-        """Return a task that writes a durable snapshot and then truncates the log."""
         return self._snapshots.begin()
 
     async def stop(self) -> None:
@@ -346,7 +327,6 @@ class MemberEngine:
     # Events from an external log
 
     def now(self) -> int:
-        """Read the clock and return the time to pass to the member."""
         return self._time.see()
 
     def external_log_changed(self) -> None:
@@ -364,7 +344,6 @@ class MemberEngine:
     # Events from other nodes
 
     def receive(self, src: int, messages: list[PeerMessage]) -> None:
-        """Handle a batch of messages from node ``src``."""
         if not self.runner.is_stopping:
             self.runner.feed(self._receive_all, src, messages)
 
@@ -374,7 +353,6 @@ class MemberEngine:
             receive(now, src, message)
 
     def peer_connected(self, nid: int) -> None:
-        """Handle a new connection to node ``nid``."""
         self.runner.feed_unless_stopping(self._member.peer_connected, nid)
 
     def peer_ended(self, nid: int) -> None:
@@ -384,7 +362,6 @@ class MemberEngine:
             self.runner.feed(self._member.peer_ended, nid)
 
     def snapshot_sent(self, nid: int, index: int, ok: bool) -> None:
-        """Handle the success or failure of a snapshot transfer to node ``nid``."""
         self.runner.feed_unless_stopping(self._member.snapshot_sent, nid, index, ok=ok)
 
     def snapshot_damaged(self, why: str) -> None:

@@ -1,28 +1,4 @@
-"""Run a consensus member on a real disk, network and clock.
-
-The consensus *member* is a state machine that does no I/O. Every event takes the same path:
-
-1. A request, a peer message, a timer or a finished disk write arrives.
-2. ``feed`` passes the event to the member, and then runs the ``Driver``.
-3. The driver performs the work that the member has requested. For that, it calls the methods of its
-   ``Environment`` interface, such as ``send`` and ``write``, which ``MemberRunner`` implements.
-
-The *sink* is the part of the node that applies committed entries and receives the results of its
-requests. An *epoch* is a part of the log that has one set of members and one kind of storage. An
-*external log* is stored in etcd instead of being replicated by the nodes.
-
-Tracks the faults that keep a node's engine from accepting writes.
-
-Tracks the epoch changes that this node has requested, until their results arrive.
-
-An *epoch* is a part of the log that has one set of members and one kind of storage. Adding a
-member, for example, starts a new epoch.
-
-Reports the status of a consensus member, as an ``EngineStatus`` and in the node's log.
-
-An *epoch* is a part of the log that has one set of members and one kind of storage. An *external
-log* is stored in etcd. It has no leader, because every node appends to it directly.
-"""
+"""Pass events to a consensus member, and perform its I/O as the ``Environment`` of its driver."""
 
 import asyncio
 import logging
@@ -80,7 +56,6 @@ class EngineHealth:
         """The fatal error that stopped this node, or None."""
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield the current faults as problems of the node."""
         if self.failure is not None:
             message = "This node has failed and is read-only. Check its log and restart it."
             yield NodeProblem("ComponentDown", "critical", message, "log")
@@ -105,7 +80,7 @@ class EngineHealth:
 
 
 class MemberRunner:
-    """Passes events to a consensus member, and performs the I/O that the member requests.
+    """Runs one consensus member.
 
     On a node without a data directory, ``storage`` and ``disk`` are both None. Disk writes are then
     skipped and acknowledged immediately.
@@ -210,7 +185,6 @@ class MemberRunner:
     def feed_unless_stopping(
         self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
     ) -> None:
-        """Call ``feed``, but drop the event if the node is stopping."""
         if not self.is_stopping:
             self.feed(method, *args, **options)
 
@@ -289,20 +263,17 @@ class MemberRunner:
             self.disk.submit(write)
 
     def note_applied(self, index: int) -> None:
-        """Record on disk that the entries up to ``index`` are committed."""
         # The local engine treats every entry on its disk as committed, so it needs no record.
         if self.disk is not None and self.driver.status.epoch.engine != "local":
             self.disk.note_applied(index)
 
     def send_snapshot(self, nid: int, index: int) -> None:
-        """Send the newest snapshot to node ``nid``."""
         if self.peers is None:
             self._member.snapshot_sent(self._time.now, nid, index, ok=False)
         else:
             self.peers.send_snapshot(nid, index)
 
     def load(self, snap: SnapshotMeta) -> None:
-        """Start loading a snapshot that was received from another node."""
         self._loading = self._loop.create_task(self._load(snap))
 
     async def _load(self, snap: SnapshotMeta) -> None:
@@ -334,7 +305,6 @@ class MemberRunner:
         self._sink.changed()
 
     def retired(self) -> None:
-        """Log that this node was removed, and that the members no longer need its data."""
         log.warning(
             "This node is no longer a cluster member and is not needed. It is safe to stop it."
         )

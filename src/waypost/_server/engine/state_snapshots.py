@@ -106,10 +106,8 @@ class OwnSnapshots:
     """Writes and loads a node's snapshots.
 
     The engine calls ``begin`` whenever ``is_due`` is true. A small or failed snapshot is followed
-    by a pause. A snapshot from an external log (one in etcd) arrives through ``stage``, and is then
-    decoded by ``load``.
-
-    A node without a disk writes no snapshots, and only calls ``compact_memory``.
+    by a pause. A snapshot from an external log arrives through ``stage``, and is then decoded by
+    ``load``. A node without a disk only calls ``compact_memory``.
     """
 
     def __init__(
@@ -130,7 +128,6 @@ class OwnSnapshots:
         self._size = 0
         """The size in bytes of the last snapshot that this process wrote."""
         self._began_s = time.monotonic()
-        """The time at which the last snapshot was started."""
         self._paused_until_s = 0.0
         """The end of the pause that follows a small or failed snapshot."""
         self._released_s = self._began_s
@@ -144,7 +141,6 @@ class OwnSnapshots:
         """The message that explains why a new snapshot is needed, or "" if none is needed."""
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield a problem if the latest snapshot failed or is damaged."""
         if self._failure:
             yield NodeProblem("SnapshotFailing", "error", self._failure)
 
@@ -160,7 +156,6 @@ class OwnSnapshots:
 
     @property
     def is_writing(self) -> bool:
-        """True while a snapshot is being written."""
         return self._task is not None or self._staged is not None
 
     def compact_memory(self) -> bool:
@@ -285,7 +280,6 @@ class OwnSnapshots:
         return await asyncio.to_thread(self._sink.load, retained.chunks)
 
     async def close(self) -> None:
-        """Cancel the snapshot that is being written, if any."""
         if self._retry is not None:
             self._retry.cancel()
         if self._task is not None:

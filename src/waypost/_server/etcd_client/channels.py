@@ -70,8 +70,6 @@ _Metadata = tuple[tuple[str, str], ...]
 
 
 class _Target(NamedTuple):
-    """The parts of an endpoint's URL."""
-
     host: str
     port: int
     is_secure: bool
@@ -211,7 +209,6 @@ class Channels:
             channel.close()
 
     def describe(self, index: int) -> str:
-        """Return the name of an endpoint for error messages."""
         return f"etcd at {self.urls[index]}"
 
 
@@ -248,7 +245,6 @@ async def messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
 
 
 def call_metadata(token: str) -> _Metadata:
-    """Return the gRPC metadata for a call, with the auth token if there is one."""
     return (_NEEDS_LEADER, ("token", token)) if token else (_NEEDS_LEADER,)
 
 

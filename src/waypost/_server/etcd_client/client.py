@@ -93,13 +93,11 @@ class EtcdClient:
         self._channels = Channels(settings)
         self._auth = _Authenticator(settings, self._channels)
         self.read_s = READ_S
-        """The total time for which an idempotent call is retried."""
         self.cluster_id = 0
         """The expected etcd cluster id, or 0 to adopt the id from the first response."""
 
     @property
     def endpoint(self) -> str:
-        """The endpoint that is currently in use."""
         return self._channels.urls[self._channels.current]
 
     def close(self) -> None:
@@ -169,7 +167,6 @@ class EtcdClient:
         return call.code().name == "OK" or "user name is empty" in (call.details() or "")
 
     async def database_bytes(self) -> int:
-        """Return the size of etcd's database in bytes."""
         return rpc.parse_database_bytes(await self._call_with_retries(rpc.STATUS, b""))
 
     async def raft_index(self) -> tuple[rpc.ResponseHeader, int]:

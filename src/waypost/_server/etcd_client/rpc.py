@@ -52,8 +52,6 @@ ABSENT: Final = KeyValue()
 
 
 class ResponseHeader(msgspec.Struct, frozen=True, gc=False):
-    """The header that is included in every etcd response."""
-
     cluster_id: int = 0
     revision: int = 0
     raft_term: int = 0
@@ -85,8 +83,6 @@ class TxnResponse(msgspec.Struct, frozen=True):
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """One put or delete reported by a watch."""
-
     is_delete: bool
     kv: KeyValue
 
@@ -127,7 +123,6 @@ def created_at(key: bytes, revision: int) -> bytes:
 
 
 def exists(key: bytes) -> bytes:
-    """Encode a comparison that succeeds if the key exists."""
     return number(1, _GREATER) + number(2, _CREATE) + octets(3, key) + chosen(5, 0)
 
 
@@ -162,17 +157,14 @@ def range_request(
 
 
 def get(key: bytes, end: bytes = b"") -> bytes:
-    """Encode a transaction operation that reads a key or a range."""
     return message(1, range_request(key, end))
 
 
 def put(key: bytes, value: bytes, lease: int = 0) -> bytes:
-    """Encode a transaction operation that puts a key."""
     return message(2, octets(1, key) + octets(2, value) + number(3, lease))
 
 
 def delete(key: bytes, end: bytes = b"") -> bytes:
-    """Encode a transaction operation that deletes a key or a range."""
     return message(3, delete_request(key, end))
 
 
@@ -202,7 +194,6 @@ def watch_request(key: bytes, end: bytes, start_revision: int, *, puts_only: boo
 
 
 def grant_request(ttl_s: int) -> bytes:
-    """Encode a request for a new lease."""
     return number(1, ttl_s)
 
 
@@ -212,7 +203,6 @@ def lease_request(lease: int) -> bytes:
 
 
 def authenticate_request(user: str, password: str) -> bytes:
-    """Encode a request for an authentication token."""
     return octets(1, user.encode()) + octets(2, password.encode())
 
 
@@ -220,14 +210,12 @@ def authenticate_request(user: str, password: str) -> bytes:
 
 
 def parse_range(encoded: bytes) -> RangeResponse:
-    """Parse a ``RANGE`` response."""
     values = FieldValues(encoded)
     kvs = [_key_value(kv) for kv in values.repeated(2)]
     return RangeResponse(_header(values), kvs, bool(values.integer(3)))
 
 
 def parse_txn(encoded: bytes) -> TxnResponse:
-    """Parse a ``TXN`` response."""
     values = FieldValues(encoded)
     ranges = list[RangeResponse]()
     for operation in values.repeated(3):
@@ -237,7 +225,6 @@ def parse_txn(encoded: bytes) -> TxnResponse:
 
 
 def parse_watch(encoded: bytes) -> WatchResponse:
-    """Parse one message of a ``WATCH`` stream."""
     values = FieldValues(encoded)
     return WatchResponse(
         _header(values),
@@ -258,7 +245,6 @@ def parse_lease(encoded: bytes) -> tuple[int, int]:
 
 
 def parse_database_bytes(encoded: bytes) -> int:
-    """Return the database size in bytes from a ``STATUS`` response."""
     return FieldValues(encoded).integer(3)
 
 
@@ -274,7 +260,6 @@ def parse_alarms(encoded: bytes) -> list[int]:
 
 
 def parse_token(encoded: bytes) -> str:
-    """Return the token from an ``AUTHENTICATE`` response."""
     return FieldValues(encoded).octets(2).decode()
 
 

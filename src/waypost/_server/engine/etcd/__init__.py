@@ -1,12 +1,17 @@
-"""Storage of the replicated log in an existing etcd cluster.
+"""Stores the replicated log in an existing etcd cluster (see ``design/etcd-keys.md``).
 
-Suggested reading order:
+``on_demand`` imports this package when an epoch first uses etcd. ``epoch_connection`` then joins
+the epoch: ``log_setup`` opens or creates its keys (``layout``), and ``log_reader`` reads what the
+node lacks.
 
-- ``layout`` defines the keys and the order of entries.
-- ``log`` and ``writer`` append entries, watch for new ones and implement read barriers.
-- ``registry_setup`` and ``log_setup`` create the keys, and ``log_reader`` reads the log at startup.
-- ``snapshots`` compacts the log.
-- ``node_leases`` tracks live nodes, and ``expirer`` expires the sessions of lost nodes.
-- ``epoch_connection`` connects all of these to a node's engine for one epoch.
-- ``external_log`` creates that connection for each epoch, and ``on_demand`` loads it.
+A write goes from the engine's ``ExternalCore`` through ``epoch_connection`` to ``log``, whose
+``writer`` appends it in one transaction. The watch in ``log`` delivers it to every node, including
+its author, and only then does the core count it as committed.
+
+There is no leader to fail. Each node holds an etcd lease (``node_leases``), and one of them, the
+*expirer*, expires the sessions of lost nodes and writes the snapshots.
+
+``root`` is the etcd prefix of a registry. *Revision* here means etcd's counter of all writes, and
+a key's *version* counts the writes to that key. Each entry writes the epoch's ``head`` key once, so
+the version of that key is the position in the log. Version 1 is the empty log.
 """

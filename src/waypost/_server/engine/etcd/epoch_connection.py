@@ -1,32 +1,22 @@
-"""Joining, following and leaving an epoch whose log is stored in etcd.
+"""Join, follow and leave the epochs whose log is stored in etcd.
 
-An *epoch* is a section of the log with fixed members and a fixed engine. Two kinds of nodes follow
-an epoch in etcd. A cluster member keeps a copy of the log on its disk, so that the cluster can
-later move off etcd. A node started with ``waypost serve --etcd`` has no disk, and any number of
-such nodes may join and leave. At startup, a diskless node reads the whole state from etcd, just
-like a member that was offline for a long time.
+``EtcdLogs`` creates an ``EtcdEpoch`` whenever such an epoch starts. Two kinds of nodes follow it. A
+cluster member keeps a copy of the log on its disk, so that the cluster can later move off etcd. A
+node started with ``waypost serve --etcd`` has no disk, and any number of such nodes may join and
+leave. At startup, a diskless node reads the whole state from etcd, just like a member that was
+offline for a long time.
 
-Both kinds run the same ``MemberEngine`` and ``ExternalCore``, so they share the code that follows
-the log, restores state, reports rejected writes and expires the sessions of lost nodes. Both have
-the same peer links. A diskless node cannot verify the initial state of a log, and it stops when it
-reaches the Seal (the entry that ends an epoch).
+Both kinds run the same ``MemberEngine`` and ``ExternalCore``, and have the same peer links. A
+diskless node cannot verify the initial state of a log, and it stops when it reaches the Seal.
 
 The epoch's first leader immediately creates the keys in etcd from its own state. If the keys do not
-appear, the other members try in turn.
+appear, the other members try in turn. Once the next epoch is released, its first leader deletes
+the old epoch's data from etcd.
 
 Invariants:
 
 - A node submits nothing to the log until it has compared its own state with the state in etcd.
 - The core receives each log entry exactly once and in order, starting from its current position.
-
-Connect a node to the etcd log of its current epoch, and disconnect it from earlier ones.
-
-An *epoch* is a section of the log with fixed members and a fixed engine. ``epoch_connection``
-follows one epoch that is stored in etcd. This module creates such a connection whenever an etcd
-epoch starts, and runs the *preflight* check that verifies beforehand that the node can use etcd.
-
-After the cluster has moved to the next epoch and that epoch has stored everything durably, its
-first leader deletes the old epoch's data from etcd.
 """
 
 import asyncio
@@ -273,17 +263,14 @@ class EtcdEpoch:
 
     @property
     def is_writable(self) -> bool:
-        """True if the log accepts appends and etcd is reachable."""
         return self.etcd_log.is_writable
 
     @property
     def is_busy(self) -> bool:
-        """True while an append is in flight."""
         return self.etcd_log.is_busy
 
     @property
     def fresh_ns(self) -> int:
-        """The latest time at which this node was known to have all committed entries."""
         return self.etcd_log.fresh_ns
 
     @property
@@ -294,26 +281,21 @@ class EtcdEpoch:
 
     @property
     def is_expirer(self) -> bool:
-        """True if this node was elected to expire the sessions of lost nodes."""
         return self.node_leases.guard is not None
 
     @property
     def syncs(self) -> tuple[int, float]:
-        """The number of entries written and the total duration of those writes in seconds."""
         return self.etcd_log.transactions
 
     @property
     def running(self) -> frozenset[str]:
-        """The names of the nodes that hold a lease."""
         return frozenset(self.node_leases.alive)
 
     @property
     def missing(self) -> frozenset[str]:
-        """The names of the nodes that recently lost their lease without stopping."""
         return self.node_leases.missing
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield the current problems with joining, writing and taking snapshots."""
         if not self.etcd_log.is_started:
             message = self._join_failure or "This node is still connecting to etcd."
             yield NodeProblem("EtcdFailing", "critical", message)
@@ -325,7 +307,6 @@ class EtcdEpoch:
             yield NodeProblem("SnapshotFailing", "error", message)
 
     def pump(self) -> bool:
-        """Submit the core's pending appends and reads to etcd. Return True if there were any."""
         if self.is_over or not self.etcd_log.is_started:
             return False
 
@@ -405,18 +386,15 @@ class EtcdEpoch:
         self._engine.external_log_changed()
 
     def caught_up(self, request_id: int) -> None:
-        """Complete a linearizable read, now that all earlier entries have been delivered."""
         if not self.is_over:
             self._core.confirmed(self._engine.now(), request_id)
             self._engine.external_log_changed()
 
     def settled(self) -> None:
-        """Tell the engine that a write has ended, so that it can append the next batch."""
         if not self.is_over:
             self._engine.runner.settled()
 
     def ended(self, error: WaypostError) -> None:
-        """Stop the node with a fatal error."""
         if not self.is_over:
             with contextlib.suppress(Exception):
                 self._engine.external_log_changed()
@@ -470,7 +448,6 @@ class EtcdLogs:
             self.present.start(engine)
 
     def moved(self, status: MemberStatus) -> None:
-        """Disconnect from the etcd log if ``status`` shows that a newer epoch has replaced it."""
         if self.present is not None and status.epoch.number > self.present.epoch.number:
             self._leave()
 
@@ -511,7 +488,6 @@ class EtcdLogs:
         return f"{client.cluster_id:x}"
 
     async def stop(self) -> None:
-        """Finish the writes in flight and disconnect from etcd."""
         # Do not cancel these tasks, which would leave the leases of earlier epochs running.
         self._is_stopping = True
         await asyncio.gather(*self._finishing, return_exceptions=True)

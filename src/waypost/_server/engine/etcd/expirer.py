@@ -1,10 +1,8 @@
-"""Expire the sessions of failed nodes, and write snapshots to etcd.
+"""Expire the sessions of failed nodes, and replace old log entries with snapshots.
 
-Only one node, the expirer, does this work. It holds the etcd key ``P/expirer`` (see ``layout``),
-and its expiry transactions succeed only while it holds that key. When another node takes over,
-every session on a failed node gets its full lease time again.
-
-Writing state snapshots to etcd and deleting the log entries that they cover.
+Only the node that holds the etcd key ``P/expirer`` does this work, and its expiry transactions
+succeed only while it holds that key. When another node takes over, every session on a failed node
+gets its full lease time again.
 
 Invariants:
 
@@ -153,11 +151,6 @@ def _end_of(prefix: bytes) -> bytes:
 
 
 class Expirer:
-    """Expires the sessions of failed nodes, and writes snapshots to etcd.
-
-    Only the node that holds the ``expirer`` key in etcd performs this work.
-    """
-
     def __init__(
         self,
         node: Node,
@@ -186,7 +179,6 @@ class Expirer:
         )
 
     async def run(self) -> None:
-        """Periodically expire the sessions of failed nodes, and write snapshots when due."""
         # The guard proves that this node holds the expirer key. It is None while it does not.
         guard: Guard | None = None
         while True:

@@ -1,12 +1,11 @@
 """The etcd keys and values that store the log of one epoch.
 
-An *epoch* is a section of the log with fixed members and a fixed engine. All keys of an epoch share
-a prefix ``P``. It contains the cluster id, the *lineage* (an id for the log's history, which a
-disaster recovery changes) and a digest of the previous Seal (the entry that ends an epoch). The
-keys therefore never collide with those of another registry or of another history of this one.
+All keys of an epoch share a prefix ``P``. It contains the cluster id, the lineage and a digest of
+the previous Seal, so the keys never collide with those of another registry or of another history of
+this one.
 
     P/init            the index s that precedes the log, and a digest of the state at s
-    P/head            the ULID of the newest entry; the key's *version* counts the entries
+    P/head            the ULID of the newest entry; the key's version counts the entries
     P/log/<ulid>      an entry: one byte for its kind, then its payload
     P/owner/<node>    the ULID of the node's newest entry; the version counts its entries
     P/seal            the payload of the Seal, after which no entry can be appended
@@ -62,8 +61,6 @@ _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
 class Keys:
-    """The etcd keys of one epoch."""
-
     def __init__(self, prefix: str) -> None:
         base = prefix.encode()
         self.prefix = prefix
@@ -87,7 +84,6 @@ class Keys:
         self._owner = base + b"/owner/"
 
     def entry(self, ulid: bytes) -> bytes:
-        """Return the key of the log entry with this ULID."""
         return self.log + ulid
 
     def owner(self, node: str) -> bytes:
@@ -95,7 +91,6 @@ class Keys:
         return self._owner + node.encode()
 
     def living(self, node: str) -> bytes:
-        """Return the leased key that marks a node as alive."""
         return self.alive + node.encode()
 
 
@@ -108,12 +103,10 @@ def ballot_in(epoch: Epoch) -> Ballot:
 
 
 def current_key(root: str) -> bytes:
-    """Return the key that identifies the newest epoch."""
     return f"{root.rstrip('/')}/current".encode()
 
 
 def keys_of(root: str, cluster: str, epoch: Epoch) -> Keys:
-    """Return the keys of an epoch."""
     # List the fields explicitly instead of encoding the structs. The digest is part of the key
     # prefix, so it must not change when a struct gains a field.
     members = {nid: (peer.name, peer.address, peer.key) for nid, peer in epoch.members.items()}
@@ -213,7 +206,6 @@ def new_ulid() -> bytes:
 
 
 def encode_entry(kind: int, payload: bytes) -> bytes:
-    """Encode a log entry as an etcd value."""
     return bytes((kind,)) + payload
 
 

@@ -1,18 +1,17 @@
 """An ordered log on top of etcd, with appends, read barriers and sealing.
 
-A single watch on the epoch's ``head`` key and ``log/`` keys (see ``layout``) delivers the entries.
-After a connection failure, the watch resumes from the last delivered entry. If etcd has compacted
-that revision, the missing entries or a snapshot are read instead.
+A single watch on the epoch's ``head`` key and ``log/`` keys delivers the entries. After a
+connection failure, the watch resumes from the last delivered entry. If etcd has compacted that
+revision, the missing entries or a snapshot are read instead.
 
-Each append writes the head key once, so the *version* of that key counts the entries. Version 1 is
-the empty log. A *barrier* is a linearizable read, which completes once every entry that was
-committed before it has been delivered.
+A *barrier* is a linearizable read, which completes once every entry that was committed before it
+has been delivered.
 
 Invariants:
 
 - Each entry is delivered exactly once, in index order.
 - Each request id gets exactly one result.
-- Nothing is delivered after the Seal, the entry that ends the epoch.
+- Nothing is delivered after the Seal.
 """
 
 import asyncio
@@ -263,7 +262,6 @@ class EtcdLog:
 
     @property
     def is_writable(self) -> bool:
-        """True if the log accepts appends and etcd is reachable."""
         is_open = self.is_started and self._failure is None and not self.is_sealed
         return is_open and self.writer.is_reachable and not self.writer.rejection
 
@@ -282,7 +280,6 @@ class EtcdLog:
         return has_leader and confirms_reads and self.writer.is_reachable
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield a problem if etcd is unreachable or rejects writes."""
         writer = self.writer
         if writer.rejection:
             yield NodeProblem("EtcdFailing", "critical", writer.rejection)
@@ -327,7 +324,6 @@ class EtcdLog:
         self._read_wanted.set()
 
     def _append_failed(self, item: Item, error: WaypostError) -> None:
-        """Notify the receiver that an append failed or has an unknown outcome."""
         if self._pending_appends.pop(item.ulid, None) is not None:
             self._receiver.refused(item.request_id, error)
 

@@ -1,14 +1,4 @@
-"""Reading the log at a single etcd revision, at startup or after the watch has missed entries.
-
-The reader uses these keys of an epoch (see ``layout``):
-
-    init        describes the initial state, whose chunks are under ``chunk/``
-    head        is written once per entry, so its *version* counts the entries (1 for an empty log)
-    log/        has one key per entry, but not those that a snapshot has replaced
-    snaphead    describes the newest snapshot, if any, whose chunks are under ``snap/``
-    seal        exists once the epoch has ended
-
-A *revision* is etcd's own counter of all writes to any key.
+"""Read the log at a single etcd revision, at startup or after the watch has missed entries.
 
 Invariants:
 
@@ -134,7 +124,6 @@ async def read_chunks(
 
 
 def chunk_key(prefix: bytes, ulid: str, k: int) -> bytes:
-    """Return the etcd key of chunk number ``k`` in the upload identified by ``ulid``."""
     return b"%s%s/%06d" % (prefix, ulid.encode(), k)
 
 

@@ -1,12 +1,8 @@
-"""Creating, opening and deleting the log of an epoch in etcd.
+"""Create, open and delete the log of an epoch in etcd.
 
-An *epoch* is a section of the log with fixed members and a fixed engine. Its log exists once these
-two keys do (see ``layout``). The ``init`` key describes the registry state from which the log
-starts. The ``head`` key is written once per entry, so its version counts the entries.
-
-If several nodes start concurrently, a create-only transaction ensures that exactly one of them
-creates the log. Every node, including the creator, reads the log back and validates it before
-appending.
+The log exists once the keys ``init`` and ``head`` do. If several nodes start concurrently, a
+create-only transaction ensures that exactly one of them creates it. Every node, including the
+creator, reads the log back and validates it before appending.
 """
 
 import asyncio

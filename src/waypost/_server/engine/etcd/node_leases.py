@@ -53,8 +53,6 @@ must be limited, because nothing removes a diskless node that has crashed.
 
 
 class NodeLeases:
-    """Maintains this node's etcd lease and tracks the live nodes."""
-
     def __init__(
         self,
         client: EtcdClient,

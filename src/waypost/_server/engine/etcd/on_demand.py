@@ -1,8 +1,6 @@
-"""Delays importing the etcd engine until a node needs it.
+"""Delay importing the etcd engine until a node needs it, and define what it needs before that.
 
 Every member must be able to switch to that engine while it runs, but most members never do.
-
-The definitions that a node needs even if it never loads the etcd engine.
 """
 
 from typing import TYPE_CHECKING, Final

@@ -1,12 +1,10 @@
-"""Preflight checks that an etcd cluster can store the registry.
+"""Check that an etcd cluster can store the registry, and that a diskless node may join it.
 
-Each node runs the checks with its own credentials, and deletes its test keys afterward. Each
-finding describes one problem and, where possible, its fix.
-
-The checks that a diskless node must pass before it takes its name in etcd.
+Each node tests etcd with its own credentials, and deletes its test keys afterward. Each finding
+describes one problem and, where possible, its fix.
 
 Members with a disk are checked by the peer through which they join. A diskless node needs no peer
-to join, so it checks itself.
+to join, so it checks itself before it takes its name in etcd (``require_compatible``).
 """
 
 import asyncio

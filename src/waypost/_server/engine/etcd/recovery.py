@@ -1,8 +1,8 @@
 """Recover a registry in etcd from a restore of etcd, or from a log entry that cannot be applied.
 
-These recoveries are for nodes without a data directory. Each rebuilds the state from the log, and
-starts a new *epoch* (a log under a new key prefix) from that state. The new epoch becomes current
-in one transaction. The old epoch's keys stay in etcd as a copy.
+These recoveries are for diskless nodes. Each rebuilds the state from the log, and starts a new
+epoch from that state, under a new key prefix. The new epoch becomes current in one transaction. The
+old epoch's keys stay in etcd as a copy.
 """
 
 import asyncio
@@ -102,8 +102,8 @@ async def discard_failed_entry(
 
     log_loss(stored_log, failed)
     state = _state_before(stored_log, failed.index)
-    # The new epoch replaces the log from the failed entry on. ``seal_ballot`` is the ballot (the
-    # leadership term) of the old epoch's last entry.
+    # The new epoch replaces the log from the failed entry on. ``seal_ballot`` is the ballot of
+    # the old epoch's last entry.
     new = replace(epoch, number=epoch.number + 1, first=failed.index, seal_ballot=ballot_in(epoch))
     await LogOpener(client, root, cluster, new, node, lambda: dump(state), is_member=True).open()
     log.warning(

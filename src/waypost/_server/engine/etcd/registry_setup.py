@@ -1,8 +1,8 @@
-"""Creating and finding the registry under an etcd prefix, which is called ``root``.
+"""Create and find the registry under an etcd prefix.
 
 A registry exists once its *current key*, ``<root>/current``, does. That key names the registry's
-cluster id and its newest *epoch*, which is a section of the log with fixed members and a fixed
-engine. The first node that starts then creates the epoch's log (see ``log_setup``).
+cluster id and its newest epoch. The first node that starts then creates the epoch's log (see
+``log_setup``).
 """
 
 import logging

@@ -33,7 +33,6 @@ _UNKNOWN_INDEX: Final = 0
 
 
 def restore_error(client: EtcdClient, evidence: str) -> CorruptData:
-    """Build the error for an etcd that has lost entries."""
     return CorruptData(
         f"The etcd at {client.endpoint} was replaced or restored from a backup ({evidence}), "
         "so acknowledged writes may be lost. If the nodes have data directories, stop them and "
@@ -42,7 +41,6 @@ def restore_error(client: EtcdClient, evidence: str) -> CorruptData:
 
 
 def loss_error(keys: Keys) -> CorruptData:
-    """Build the error for an etcd that has lost the whole log."""
     return CorruptData(
         f"The registry's log under {keys.prefix} was deleted from etcd, or etcd has lost its "
         "data. If the nodes have data directories, stop them and run 'waypost cluster recover'. "

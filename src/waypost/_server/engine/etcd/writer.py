@@ -9,8 +9,6 @@ the expected creation revision and version. These two conditions have separate p
 - The creation revision changes when a new process takes over the node name. That blocks all further
   writes of the previous process.
 
-A *seal* is the entry that ends a log. No entry can be appended after it.
-
 Only one transaction is in flight at a time, which preserves the order of a node's entries. Commands
 that arrive in the meantime are batched into the next entry, which provides group commit.
 """
@@ -70,8 +68,6 @@ class Item(msgspec.Struct, frozen=True):
 
 
 class Writer:
-    """Writes one node's entries to etcd in order."""
-
     def __init__(
         self,
         client: EtcdClient,
@@ -111,7 +107,6 @@ class Writer:
         """The event loop time of etcd's latest response."""
 
         self.write_s = WRITE_S
-        """How long a write is retried."""
         self.transactions = 0
         """The number of successful writes."""
         self.seconds = 0.0
@@ -119,7 +114,6 @@ class Writer:
 
     @property
     def is_busy(self) -> bool:
-        """True while an entry is queued or in flight."""
         return not self._idle.is_set()
 
     def put(self, item: Item) -> None:
@@ -138,7 +132,6 @@ class Writer:
         self._wake.set()
 
     async def drained(self) -> None:
-        """Wait until no entry is queued or in flight."""
         await self._idle.wait()
 
     def on_response(self) -> None:
@@ -334,7 +327,6 @@ class Writer:
 def new_item(
     request_id: int, kind: int, payload: bytes, guard: tuple[bytes, int] | None = None
 ) -> Item:
-    """Create a queued entry with a newly generated ULID."""
     return Item(request_id, new_ulid(), kind, payload, guard)
 
 
