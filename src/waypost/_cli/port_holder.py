@@ -1,9 +1,5 @@
-"""Helpers for finding out whether a port is in use and which process is listening on it.
+"""Explains why a port cannot be opened, and names the process that has it, if that is visible."""
 
-The owner cannot be found if it belongs to another user.
-"""
-
-import contextlib
 import errno
 import socket
 import sys
@@ -13,16 +9,12 @@ from typing import Final
 
 import msgspec
 
-from waypost._lifecycle.sockets import listening_process
+from waypost._lifecycle.sockets import PROC, command_of, listening_process
 from waypost._net.host_names import address_family
 from waypost._net.host_port import join_host_port
 
-_PROC: Final = Path("/proc")
 _COMMAND_CHARS_MAX: Final = 80
-"""The maximum length of a process's command line in an error message.
-
-Longer command lines are truncated to keep the message readable.
-"""
+"""The maximum length of a process's command line in an error message. A longer one is cut."""
 
 
 class PortHolder(msgspec.Struct, frozen=True, gc=False):
@@ -37,22 +29,10 @@ class PortHolder(msgspec.Struct, frozen=True, gc=False):
         return f"process {self.pid} ({command})"
 
 
-def find_holder(port: int, proc: Path = _PROC) -> PortHolder | None:
+def find_holder(port: int, proc: Path = PROC) -> PortHolder | None:
     """Return the process that is listening on ``port``, or None if it cannot be determined."""
-    if sys.platform != "linux":
-        import psutil
-
-        # On macOS, only root may list the sockets of all processes at once.
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error):
-                sockets = process.net_connections("tcp")
-                listening = (sock for sock in sockets if sock.status == psutil.CONN_LISTEN)
-                if any(sock.laddr.port == port for sock in listening):
-                    return PortHolder(process.pid, " ".join(process.cmdline()))
-        return None
-
     pid = listening_process(port, proc)
-    return None if pid is None else PortHolder(pid, _command_of(proc / str(pid)))
+    return None if pid is None else PortHolder(pid, command_of(pid, proc))
 
 
 def listen_problem(error: OSError, host: str, ports: Mapping[str, int | None]) -> str:
@@ -105,10 +85,3 @@ def _is_taken(host: str, port: int, *, also_udp: bool) -> bool:
             except OSError as error:
                 return error.errno == errno.EADDRINUSE
     return False
-
-
-def _command_of(process: Path) -> str:
-    with contextlib.suppress(OSError):
-        words = (process / "cmdline").read_bytes().rstrip(b"\0").split(b"\0")
-        return b" ".join(words).decode("utf-8", "replace")
-    return "unknown command"

@@ -1,14 +1,16 @@
 """Keeps a server registered, from its start to its stop. The package imports no server library.
 
-One process *owns* an instance, and runs its ``lifecycle`` with one set of ``settings``. The owner
-is ``waypost run`` or ``waypost register``. Without them, it is one of the server's own processes
-(see ``ownership`` and ``owner``). The lifecycle reads a ``server``, registers it through a
-``registrar``, and ends with a ``drain``. A deployed replica registers only when its ``claim``
-allows it.
+A *hook* is Waypost's code in an application. It only measures requests, and rejects those that were
+meant for another service. Each worker of the server has an *observer*, a thread that reports the
+hook's measurements and the server's address to the *registrar*, the one process that registers the
+instance. The registrar is ``waypost run`` or ``waypost register``, or else one of the server's own
+processes (see ``election``). Any other worker imports neither the client nor asyncio.
 
-A ``hook`` only measures an application's requests. In each worker, an ``observer`` sends them and
-the server's address to the owner, as ``messages`` over a ``channel``. There, ``observed`` combines
-the workers into one server.
+From a start to a stop:
 
-A worker that owns nothing imports neither the client nor asyncio.
+1. An integration wraps the application in ``middleware``, which counts into the ``load_meter`` of
+   its ``hook``, and starts an ``observer``. That sends ``messages`` over the ``channel``.
+2. In the registrar, ``observed`` combines the workers into one server.
+3. Once that server listens, ``lifecycle`` has ``registrar`` register it and follow its readiness.
+4. After a stop signal, ``lifecycle`` drains the instance, stops the server and deregisters.
 """

@@ -1,11 +1,9 @@
-"""The sockets between the process that registers an instance and the workers of its server.
+"""The sockets between the registrar, which listens, and the observers.
 
-That process is the *owner*, and listens. Each worker has an *observer*, which connects, and sends a
-secret as its first line.
-
-On Linux, the socket is a Unix socket in the abstract namespace, which needs no writable directory,
-and each end also checks the other's user. Other systems use a TCP port on the loopback address. An
-inherited pipe would not work, because launchers close it.
+An observer sends a secret as its first line. On Linux, the socket is a Unix socket in the abstract
+namespace, which needs no writable directory, and each end also checks the other's user. Other
+systems use a TCP port on the loopback address. An inherited pipe would not work, because launchers
+close it.
 
 Observers use the C module ``_socket``, which gevent does not patch, so any thread may use their
 sockets.
@@ -28,7 +26,7 @@ The name contains SECRET, because the debug pages of web frameworks hide such va
 _CREDENTIALS: Final = struct.Struct("iII")
 """The layout of ``struct ucred`` in unix(7)."""
 _CONNECT_S: Final = 1.0
-"""The kernel accepts a connection at once, unless the owner has been suspended for long."""
+"""The kernel accepts a connection at once, unless the registrar has been suspended for long."""
 
 
 class ChannelAddress(NamedTuple):
@@ -41,7 +39,6 @@ class ChannelAddress(NamedTuple):
 
 
 def listen() -> tuple[socket.socket, ChannelAddress]:
-    """Open the owner's socket."""
     if sys.platform == "linux" and hasattr(socket, "SO_PEERCRED"):
         listener = socket.socket(socket.AF_UNIX)
         address = f"waypost-{os.urandom(8).hex()}"
@@ -53,20 +50,22 @@ def listen() -> tuple[socket.socket, ChannelAddress]:
     return listener, ChannelAddress(address, conceal(os.urandom(16).hex()))
 
 
-def connect(owner: ChannelAddress) -> _socket.socket:
-    """Return a blocking connection to an owner, or raise ``OSError``."""
-    is_port = owner.address.isdecimal()
+def connect(registrar: ChannelAddress) -> _socket.socket:
+    """Return a blocking connection to a registrar, or raise ``OSError``."""
+    is_port = registrar.address.isdecimal()
     connection = _socket.socket(socket.AF_INET if is_port else socket.AF_UNIX)
     try:
         connection.settimeout(_CONNECT_S)
-        connection.connect(("127.0.0.1", int(owner.address)) if is_port else f"\0{owner.address}")
+        connection.connect(
+            ("127.0.0.1", int(registrar.address)) if is_port else f"\0{registrar.address}"
+        )
         connection.settimeout(None)
         if is_port:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
         if foreign_peer(connection) is not None:
             raise PermissionError("The socket belongs to another user.")
-        connection.sendall(f"{reveal(owner.secret)}\n".encode())
+        connection.sendall(f"{reveal(registrar.secret)}\n".encode())
     except OSError:
         connection.close()
         raise
@@ -82,13 +81,12 @@ def foreign_peer(connection: Any) -> int | None:
     return None if user in (0, os.geteuid()) else int(pid)
 
 
-def variable_for(service: str, owner: ChannelAddress) -> dict[str, str]:
-    """Return the environment in which a program's hooks for a service find their owner."""
-    return {CHANNEL_VARIABLE: f"{owner.address} {reveal(owner.secret)} {service}"}
+def variable_for(service: str, registrar: ChannelAddress) -> dict[str, str]:
+    """Return the environment in which a program's hooks for a service find their registrar."""
+    return {CHANNEL_VARIABLE: f"{registrar.address} {reveal(registrar.secret)} {service}"}
 
 
 def _inherited() -> dict[str, ChannelAddress]:
-    """Parse the variable that ``variable_for`` has set in an ancestor, if there is one."""
     match os.environ.get(CHANNEL_VARIABLE, "").split(" ", 2):
         case [address, secret, service]:
             return {service: ChannelAddress(address, conceal(secret))}
@@ -96,5 +94,5 @@ def _inherited() -> dict[str, ChannelAddress]:
             return {}
 
 
-parent_owners: Final = _inherited()
-"""The services that an ancestor of this process owns, such as ``waypost run``."""
+parent_registrars: Final = _inherited()
+"""The services that an ancestor of this process registers, such as ``waypost run``."""

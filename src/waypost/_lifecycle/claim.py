@@ -1,12 +1,12 @@
 """Decides when a deployed replica may register under its instance id.
 
 A deploy fixes that id, so a machine that boots from a copy of the disk has the same one. Nothing on
-the disk need tell the two apart. A replica therefore never takes its id from a live instance, which
-is called the *holder*.
+the disk need tell the two apart. A replica therefore never takes its id from a live instance, the
+*occupant*.
 
-The holder may also be the replica's own process from before a power cut. That instance falls silent
-within its lease, and the replica then registers at once. A holder that outlives its lease or
-deregisters is another running process, a *rival*. It keeps the id until it has been gone for
+The occupant may also be the replica's own process from before a power cut. That instance falls
+silent within its lease, and the replica then registers at once. An occupant that outlives its lease
+or deregisters is another running process, a *rival*. It keeps the id until it has been gone for
 ``HANDOVER_S``.
 
 This module performs no I/O and reads no clock.
@@ -20,26 +20,26 @@ from waypost.model import Instance, Record
 HANDOVER_S: Final = 30.0
 """How long a rival must be gone, so that its ordinary restart does not hand over the id."""
 _LEASES_OF_PROOF: Final = 3
-"""How many leases a holder must outlive. The loss of its node can prolong one lease."""
+"""How many leases an occupant must outlive. The loss of its node can prolong one lease."""
 
 
 class Claim:
     """One replica's view of the other users of its instance id."""
 
     def __init__(self, on_original: Callable[[Instance], None]) -> None:
-        """Pass ``on_original`` a holder that has outlived its lease, if it had the id first."""
+        """Pass ``on_original`` an occupant that has outlived its lease, if it had the id first."""
         self._on_original = on_original
         self._was_superseded = False
         self._has_rival = False
         self._live_since_s: float | None = None
-        """The time since which every look has found a holder."""
+        """The time since which every look has found an occupant."""
         self._gone_since_s: float | None = None
         """The time since which no look has found one."""
 
     def may_register(self, record: Record | None, now_s: float, lease_s: float) -> bool:
         """Take a look at the id's current record, and return True if the id is free."""
         if record is not None and _is_live(record):
-            self._see_holder(record.instance, now_s, lease_s)
+            self._see_occupant(record.instance, now_s, lease_s)
             return False
 
         # The instance of a dead process is silent for a while before it is removed.
@@ -63,11 +63,11 @@ class Claim:
         self.note_outage()
 
     def note_outage(self) -> None:
-        """Start measuring again, because a returning registry gives every holder a new lease."""
+        """Start measuring again, because a returning registry gives every occupant a new lease."""
         self._live_since_s = None
         self._gone_since_s = None
 
-    def _see_holder(self, holder: Instance, now_s: float, lease_s: float) -> None:
+    def _see_occupant(self, occupant: Instance, now_s: float, lease_s: float) -> None:
         self._gone_since_s = None
         if self._live_since_s is None:
             self._live_since_s = now_s
@@ -75,7 +75,7 @@ class Claim:
         if now_s - self._live_since_s >= max(HANDOVER_S, _LEASES_OF_PROOF * lease_s):
             self._has_rival = True
             if not self._was_superseded:
-                self._on_original(holder)
+                self._on_original(occupant)
 
 
 def _is_live(record: Record) -> bool:

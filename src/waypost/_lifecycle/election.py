@@ -1,21 +1,15 @@
-"""Decides which worker of a server registers their common instance, and which one ends it.
+"""Chooses the registrar of a server that was started without ``waypost run``, and runs it.
 
-This applies to a server that was started without ``waypost run``. Its workers choose one of them
-with file locks (see ``workers``), which becomes the *owner* and keeps the instance registered.
+The workers choose one of them with file locks (see ``workers``). The registrar writes a
+``SharedInstance``, with which the others can connect to it, and can take over when it stops.
 
 A stopping worker cannot know whether the whole server is shutting down or only that worker is being
 replaced. The worker therefore waits briefly, and then does one of two things:
 
 - If other workers are still serving, it *hands over*: the instance stays registered, and one of
-  them becomes the owner if this worker was.
-- Otherwise, it *ends* the instance. Only an owner can do that, so the worker first becomes the
-  owner, unless another stopping worker ends the instance in the meantime.
-
-Runs the lifecycle inside a server that was started without ``waypost run``.
-
-All workers of such a server share one instance. One of them is the *owner*, which keeps the
-instance registered (``ownership`` chooses it). The owner also writes a shared record of the
-instance, with which the other workers can connect to it, and can take over when it stops.
+  them becomes the registrar if this worker was.
+- Otherwise, it ends the instance. Only a registrar can do that, so the worker first becomes the
+  registrar, unless another stopping worker ends the instance in the meantime.
 """
 
 import asyncio
@@ -56,13 +50,13 @@ A server signals all of its workers in quick succession, so half a second is eno
 """
 
 _members_lock: Final = OsLock()
-"""Protects ``_ownerships``, and the members of each ownership."""
-_ownerships: Final[dict[tuple[object, ...], "Ownership"]] = {}
-"""The ownerships of this process, by the name, registry, address and id of their instance."""
+"""Protects ``_elections``, and the members of each election."""
+_elections: Final[dict[tuple[object, ...], "Election"]] = {}
+"""The elections of this process, by the name, registry, address and id of their instance."""
 
 
-class Owner(Events):
-    """Runs the lifecycle on Waypost's own thread, and records the instance for other workers."""
+class EmbeddedRegistrar(Events):
+    """Runs the lifecycle on Waypost's own thread, and shares the instance with other workers."""
 
     def __init__(
         self, client_loop: ClientLoop, settings: InstanceSettings, workers: Workers
@@ -76,17 +70,16 @@ class Owner(Events):
         self._lifecycle = Lifecycle(self.server, self)
         self._registrar = self._lifecycle.registrar
         self._has_updated = Flag()
-        """A flag that is set after the first attempt to register the instance."""
         self._has_ended = Flag()
 
         self._shared = workers.read() or SharedInstance()
-        """The record of the instance for all workers. A previous owner may have left it."""
+        """The instance as all workers see it. A previous registrar may have left it."""
         self._has_predecessor = bool(self._shared.id)
         if self._has_predecessor:
             self._registrar.predecessor = Predecessor(self._shared.id, self._shared.incarnation)
-            # The previous owner's readiness holds only for the same version.
+            # The previous registrar's readiness holds only for the same version.
             if self._shared.version_checksum == crc32(settings.get("version", "").encode()):
-                self._registrar.readiness.verdict = self._shared.state
+                self._registrar.readiness = self._shared.state
 
         self._shared.channel = self.address.address, reveal(self.address.secret)
         self._shared.supervisor = supervisor_id()
@@ -94,8 +87,8 @@ class Owner(Events):
         self._task = asyncio.create_task(self._run())
 
     @staticmethod
-    def start(settings: InstanceSettings, workers: Workers) -> "Owner":
-        return open_client(lambda client_loop: Owner(client_loop, settings, workers))
+    def start(settings: InstanceSettings, workers: Workers) -> "EmbeddedRegistrar":
+        return open_client(lambda client_loop: EmbeddedRegistrar(client_loop, settings, workers))
 
     async def _run(self) -> None:
         try:
@@ -112,14 +105,14 @@ class Owner(Events):
             shared = self._shared
             shared.id = instance.id
             shared.incarnation = instance.incarnation
-            shared.state = self._registrar.readiness.verdict
+            shared.state = self._registrar.readiness
             shared.version_checksum = crc32(instance.version.encode())
             shared.registered_by = self._pid
             self._workers.note(shared)
         self._has_updated.set()
 
     async def hand_over(self) -> None:
-        """Give up the ownership, and wait briefly until another worker has registered."""
+        """Resign, and wait briefly until another worker has registered."""
         workers = self._workers
         ends_s = monotonic() + 2 * RESPONSE_TIMEOUT_S
         workers.resign()
@@ -144,22 +137,22 @@ class Owner(Events):
 
 
 def longest_stop_s(settings: InstanceSettings) -> float:
-    """Return how long the stop of an owner can take, even if the registry is unreachable."""
+    """Return how long a registrar's stop can take, even if the registry is unreachable."""
     return settings.requests_s + _STOP_STEPS * RESPONSE_TIMEOUT_S
 
 
-after_fork(_ownerships.clear)
+after_fork(_elections.clear)
 
 
-class Ownership:
-    """Finds or becomes the owner of one instance, on behalf of this process.
+class Election:
+    """Finds or becomes the registrar of one instance, on behalf of this process.
 
     Each observer of the instance in this process (see ``observer``) is a *member*. A member calls
-    ``join`` when its server begins to serve, ``find_or_become_owner`` whenever it needs to connect
-    to the owner, and ``leave`` when its server stops.
+    ``join`` when its server begins to serve, ``find_or_become_registrar`` whenever it needs to
+    connect to the registrar, and ``leave`` when its server stops.
 
     The last member to leave hands over or ends the instance. The process is then *retired*, which
-    means that it never becomes the owner again, and ``has_ended`` is set.
+    means that it never becomes the registrar again, and ``has_ended`` is set.
     """
 
     def __init__(self, settings: InstanceSettings, workers: Workers) -> None:
@@ -167,35 +160,35 @@ class Ownership:
         self._workers = workers
         self._members: set[object] = set()
         """The observers in this process that have joined and not left."""
-        self._owner: Owner | None = None
-        """The lifecycle, if this process is the owner."""
+        self._registrar: EmbeddedRegistrar | None = None
+        """The lifecycle, if this process is the registrar."""
         self._is_retired = False
-        self._owner_lock = OsLock()
-        """Protects the changes of ``_owner`` and ``_is_retired``."""
+        self._registrar_lock = OsLock()
+        """Protects the changes of ``_registrar`` and ``_is_retired``."""
         self.has_ended = Flag()
 
     @staticmethod
-    def join(member: object, settings: InstanceSettings, listening: Listening) -> "Ownership":
-        """Add a member to the ownership of the instance at an address, and return that object."""
+    def join(member: object, settings: InstanceSettings, listening: Listening) -> "Election":
+        """Add a member to the election for the instance at an address, and return that election."""
         host, port = settings.advertised(listening)
         key = settings.name, settings.get("registry"), host, port, settings.get("id")
 
         with _members_lock:
-            ownership = _ownerships.get(key)
-            if ownership is None or not ownership._members:
-                ownership = Ownership(settings, _workers_for(settings, listening))
-                _ownerships[key] = ownership
-            ownership._members.add(member)
-            return ownership
+            election = _elections.get(key)
+            if election is None or not election._members:
+                election = Election(settings, _workers_for(settings, listening))
+                _elections[key] = election
+            election._members.add(member)
+            return election
 
-    def find_or_become_owner(self) -> ChannelAddress | None:
-        """Return the owner's address, after making this process the owner if there is none.
+    def find_or_become_registrar(self) -> ChannelAddress | None:
+        """Return the registrar's address, after making this process the registrar if there is none.
 
-        Return None if this process is retired, or if the workers have no record of an owner.
+        Return None if this process is retired, or if the workers know no registrar.
         """
-        with self._owner_lock:
-            if not self._is_retired and self._owner is None:
-                self._try_to_become_owner()
+        with self._registrar_lock:
+            if not self._is_retired and self._registrar is None:
+                self._try_to_become_registrar()
             if self._is_retired:
                 return None
 
@@ -205,18 +198,18 @@ class Ownership:
             address, secret = shared.channel
             return ChannelAddress(address, conceal(secret))
 
-    def _try_to_become_owner(self) -> None:
-        """Start an ``Owner`` unless another worker has one. The caller holds ``_owner_lock``."""
-        if not self._workers.become_owner():
+    def _try_to_become_registrar(self) -> None:
+        """Start registering, unless another worker does. The caller holds ``_registrar_lock``."""
+        if not self._workers.become_registrar():
             return
 
         # Without members, this process is stopping, and wants only to end the instance. An empty
-        # record shows that there is no instance to end, so it must not register a new one.
-        has_nothing_to_own = not self._members and self._workers.read() is None
-        if has_nothing_to_own:
+        # file shows that there is no instance to end, so it must not register a new one.
+        has_no_instance = not self._members and self._workers.read() is None
+        if has_no_instance:
             self._is_retired = True
         else:
-            self._owner = Owner.start(self._settings, self._workers)
+            self._registrar = EmbeddedRegistrar.start(self._settings, self._workers)
 
     def leave(self, member: object, *, drain: bool) -> None:
         """Remove a member. After the last one, hand over or end the instance.
@@ -235,7 +228,7 @@ class Ownership:
             try:
                 self._hand_over_or_end(drain=drain)
             finally:
-                with self._owner_lock:
+                with self._registrar_lock:
                     self._is_retired = True
                     self._workers.close()
                 self.has_ended.set()
@@ -249,8 +242,8 @@ class Ownership:
             return
 
         # The server has stopped, so cut short a drain that the other thread may be running.
-        if self._owner is not None:
-            self._owner.stop("leave")
+        if self._registrar is not None:
+            self._registrar.stop("leave")
         self.has_ended.wait(RESPONSE_TIMEOUT_S)
 
     def _hand_over_or_end(self, *, drain: bool) -> None:
@@ -267,22 +260,22 @@ class Ownership:
 
     def _hand_over(self) -> None:
         """Retire, and keep the instance registered for another worker."""
-        with self._owner_lock:
+        with self._registrar_lock:
             self._is_retired = True
-        if self._owner is not None:
-            self._owner.stop("disconnect")
+        if self._registrar is not None:
+            self._registrar.stop("disconnect")
 
     def _end_instance(self, *, drain: bool) -> None:
-        """Become the owner and deregister the instance, unless another worker does so first."""
-        is_decided = _comes_true(self._become_owner_or_retire, longest_stop_s(self._settings))
-        if is_decided and self._owner is not None:
-            self._owner.stop("drain" if drain else "leave")
-            self._workers.note(None)  # The empty record tells the others that the instance is gone.
+        """Deregister the instance as its registrar, unless another worker does so first."""
+        is_decided = _comes_true(self._become_registrar_or_retire, longest_stop_s(self._settings))
+        if is_decided and self._registrar is not None:
+            self._registrar.stop("drain" if drain else "leave")
+            self._workers.note(None)  # The empty file tells the others that the instance is gone.
 
-    def _become_owner_or_retire(self) -> bool:
-        """Try to become the owner. Return True on success, or if the instance has already ended."""
-        self.find_or_become_owner()
-        return self._owner is not None or self._is_retired
+    def _become_registrar_or_retire(self) -> bool:
+        """Return True once this process is the registrar, or if the instance has already ended."""
+        self.find_or_become_registrar()
+        return self._registrar is not None or self._is_retired
 
 
 def _workers_for(settings: InstanceSettings, listening: Listening) -> Workers:
@@ -299,7 +292,6 @@ def _workers_for(settings: InstanceSettings, listening: Listening) -> Workers:
 
 
 def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:
-    """Poll a condition, and return True if it holds within the time."""
     ends_s = monotonic() + within_s
     while not condition():
         if monotonic() >= ends_s:

@@ -1,4 +1,4 @@
-"""A hook is Waypost's part in an application: its service name, its settings and its request meter.
+"""The hook of an application: its service name, its settings and its request meter.
 
 The user adds a hook *in code* by wrapping one application. Otherwise, Waypost patches the server
 library, which adds an *automatic* hook with the name that ``waypost run`` or ``waypost.instrument``
@@ -25,7 +25,6 @@ class Hook:
     """The name, the settings and the meter of one application.
 
     Attributes:
-        name: The name under which the application is registered.
         on_served: A function that is called when a patched server starts the application.
     """
 
@@ -40,14 +39,11 @@ class Hook:
         self.meter = LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
         self._target = self.new_target()
-        """The hook's name and address until a server starts, which then gets its own record."""
+        """The hook's name and address until a server starts, which then gets its own."""
         consumer_name.served.append(self._target.service)
 
     def new_target(self) -> HookedService:
-        """Return a record of the name and the address of one server of the application.
-
-        ``target_check`` uses these records to reject calls that were meant for another service.
-        """
+        """Return the name and address of one of the application's servers, for ``target_check``."""
         setting = self.settings.get
         return HookedService(validate_service(self.name), setting("host"), setting("port"))
 

@@ -4,15 +4,13 @@ A lifecycle waits until its server listens, and then lets a ``Registrar`` keep t
 registered. If the settings have a readiness port, it serves that port for platforms such as
 Kubernetes. After ``stop``, it drains the instance, stops the server and deregisters.
 
-Problems with the registry never stop a server, and delay its shutdown only briefly.
-
-Drains an instance before its server stops, so that no call fails.
-
-A drain has three steps:
+A drain has three steps, so that no call fails:
 
 1. The registry tells the consumers to send no new calls to the instance.
 2. The server *lingers*: it keeps serving for a moment, for the calls that are already on their way.
 3. The drain waits until the requests in flight have finished, or until its time is up.
+
+Problems with the registry never stop a server, and delay its shutdown only briefly.
 """
 
 import asyncio
@@ -162,7 +160,6 @@ class Lifecycle:
         self._stopping = asyncio.Event()
         self._draining: asyncio.Task[None] | None = None
         self._warnings: set[str] = set()
-        """The warnings that have been logged."""
 
     async def run(self) -> None:
         """Wait for the server, register it, and keep it registered until the stop has ended."""
@@ -197,12 +194,7 @@ class Lifecycle:
             await self.registrar.leave()
 
     def stop(self, ending: Ending) -> None:
-        """Make ``run`` end.
-
-        "drain" waits for the requests in flight, and then deregisters. "leave" deregisters at once,
-        and "disconnect" keeps the instance registered for another process. Either of those two
-        cuts a drain short, and cannot itself be replaced by a later call.
-        """
+        """Make ``run`` end. Any ending but "drain" cuts a drain short, and is final."""
         if self.registrar.ending in (None, "drain"):
             self.registrar.ending = ending
         self._stopping.set()
@@ -216,7 +208,7 @@ class Lifecycle:
         if self._server.why_unable or self._server.is_frozen:
             return REASONS["unhealthy"]
 
-        verdict = self.registrar.readiness.verdict
+        verdict = self.registrar.readiness
         if verdict == "ready":
             return ""
         return REASONS["refused" if self.registrar.is_refused else verdict]
@@ -235,7 +227,7 @@ class Lifecycle:
                 name = server.settings.name
                 self._warn_once(f"{name} is not registered yet, because {server.why_waiting}")
 
-            is_ready = self.registrar.readiness.verdict == "ready"
+            is_ready = self.registrar.readiness == "ready"
             await wait_for_event(server.changed, _READY_LOOK_S if is_ready else _PENDING_LOOK_S)
 
     def _open_ready_port(self) -> None:

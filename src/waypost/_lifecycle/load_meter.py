@@ -1,6 +1,6 @@
 """Measures the requests of one process for two kinds of report to the registry.
 
-A *load report* tells consumers how busy the instance is, so that they can balance their calls:
+A load report tells consumers how busy the instance is, so that they can balance their calls:
 
 - A request counts as load until its response body ends. A body that breaks is a failure.
 - A streamed response is timed only until its first chunk, because the length of a stream depends on
@@ -8,22 +8,13 @@ A *load report* tells consumers how busy the instance is, so that they can balan
 - A request that an overloaded instance rejects counts as a failure, and a client error is not
   counted, so that neither makes the instance appear fast.
 
-A *traffic report* counts the requests by status and latency, as a Python consumer counts its calls:
+A traffic report counts the requests by status and latency, as a Python consumer counts its calls:
 
-- The latency ends with the response headers, and is rounded to a *bucket*.
+- The latency ends with the response headers.
 - A caller that leaves before the headers has given up, which is a failure. A caller that leaves
   after them only needs no more of the body.
-- A *probe*, such as a health check, is not counted. A *page part*, which a browser requests for a
-  web page, is counted separately.
-
-A *status* is a label for the outcome of a request (see ``STATUSES``), in which "" is a success.
-
-Distinguishes calls from health checks, which must not dilute the error rate of a service.
-
-A new version gets few calls, but as many checks as the old one. Checks that were counted would
-therefore make the new version look better than it is.
-
-Notices the code with which a handler of aiohttp or Sanic closes its WebSocket.
+- A part of a web page is counted separately, and a probe is not counted. A new version gets few
+  calls but as many probes as the old one, so those would make it look better than it is.
 """
 
 import os
@@ -102,7 +93,7 @@ def kind_of(path: str, header: Callable[[str], str | None]) -> RequestKind:
 
 
 def _tally_key(status: str, bucket: int) -> AttemptKey:
-    """Return the key of a count, without the name, id and version that the owner adds."""
+    """Return the key of a count, without the name, id and version that the registrar adds."""
     return "", "", "", status, bucket
 
 
@@ -111,7 +102,7 @@ class LoadMeter:
 
     Attributes:
         tally: The counts for the traffic reports, or None if the process reports no traffic. The
-            owner of the instance adds its name, id and version.
+            registrar of the instance adds its name, id and version.
         running: The requests that have not ended, except for the ``websockets``.
         completed: The number of successes and redirects since the process began.
         failed: The number of failures since the process began.
@@ -144,7 +135,6 @@ class LoadMeter:
 
     @never_raises
     def count_successes(self) -> None:
-        """Move the latencies of the successful calls to the tally."""
         with counter_lock:  # Requests append without the lock, so the list must stay in place.
             latencies_ns = self.latencies_ns[:]
             del self.latencies_ns[: len(latencies_ns)]
@@ -152,7 +142,6 @@ class LoadMeter:
             self.count("", bucket, count)
 
     def count(self, status: str, bucket: int, count: int = 1) -> None:
-        """Add requests to the next traffic report."""
         if self.tally is not None:
             self.tally.count(_tally_key(status, bucket), count)
 
@@ -202,7 +191,7 @@ class LoadMeter:
         # instances with fewer streams, but never cuts off an instance that has many.
         load = self.waiting + log1p(self.streams)
         return LoadReport(
-            service="",  # The owner of the instance fills in the service and the id.
+            service="",  # The registrar of the instance fills in the service and the id.
             id="",
             completed=completed,
             failed=failed,
@@ -266,7 +255,6 @@ class MeasuredRequest:
         self._stream_key: AttemptKey | None = None
         """The key under which the tally counts the response as a running stream, if it does."""
         self._is_overdue = False
-        """Whether ``count_if_overdue`` has counted the request."""
         self.long_poll_until_ns = 0
 
         # The request begins to count as load.
@@ -359,7 +347,6 @@ class MeasuredRequest:
             report_fault("the traffic counts")
 
     def _end_waiting(self, status: str) -> None:
-        """End the phase "waiting" in the counters of the load."""
         meter = self._meter
         now_ns = monotonic_ns()
         with counter_lock:
@@ -409,7 +396,6 @@ class MeasuredRequest:
         return is_marked
 
     def _key(self, status: str) -> AttemptKey:
-        """Return the key under which the tally counts this request if it ends with a status."""
         return _tally_key(self._prefix + status, bucket_for(status, self._latency_ns))
 
     def count_if_overdue(self, now_ns: int) -> None:
@@ -422,7 +408,7 @@ class MeasuredRequest:
 
 
 def measure_close(socket: Any, request: MeasuredRequest, is_open: Callable[[], bool]) -> None:
-    """Wrap ``socket.close``. The frameworks keep only the code of the client's reply."""
+    """Wrap ``close`` of aiohttp's or Sanic's WebSocket, which keeps only the client's code."""
     close = socket.close
 
     async def close_measured(*arguments: Any, **options: Any) -> Any:

@@ -1,11 +1,8 @@
-"""The messages between a server's workers and the process that registers the server.
-
-That process is the *owner*, and each worker talks to it through an *observer*. Each message is one
-line of JSON.
+"""The messages between the observers and the registrar. Each is one line of JSON.
 
 An observer sends its ``State`` first, and again after each change. It responds to each ``Poll``
-with a ``Report``. The owner polls often only while there are requests, so an idle observer sends
-``Active`` when the next one begins.
+with a ``Report``. The registrar polls often only while there are requests, so an idle observer
+sends ``Active`` when the next one begins.
 """
 
 from collections.abc import Mapping
@@ -42,7 +39,6 @@ class State(msgspec.Struct, tag=True):
     addresses: tuple[Listening, ...] = ()
     """The server's addresses. While it is starting, they are those that it is configured with."""
     is_in_code: bool = False
-    """Whether the user has added Waypost's hook in the application's code."""
     why_unable: str = ""
     """The reason why the worker cannot serve requests, or "" if it can."""
 
@@ -63,12 +59,12 @@ class Active(msgspec.Struct, tag=True):
 
 
 class Poll(msgspec.Struct):
-    """The owner's request for a ``Report``."""
+    """The registrar's request for a ``Report``."""
 
     instance: tuple[str, str, int] | None
     """The full name, host and port, or None unless this server is the registered one."""
     is_name_certain: bool = False
-    """Whether the owner knows the namespace in that full name for certain."""
+    """Whether the registrar knows the namespace in that full name for certain."""
     is_stopping: bool = False
     """Whether the report must list the requests in flight."""
 

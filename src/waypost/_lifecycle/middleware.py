@@ -1,26 +1,8 @@
-"""The base classes of the middleware in ``measured_asgi`` and ``measured_wsgi``.
+"""ASGI and WSGI middleware that measures requests, and rejects calls meant for another service.
 
-ASGI middleware that measures requests, and rejects calls that were meant for another service.
-
-A caller names the instance that it wants in a header, whose value is called the *target*. The
-*status* of a ``MeasuredRequest`` is a label for the traffic reports, in which "" is a success.
-
-A ``MeasuredRequest`` tolerates repeated calls. Only the first ``end`` has an effect, whereas a
-later ``respond`` replaces the status of an earlier one.
-
-WSGI middleware that measures requests, and rejects calls that were meant for another service.
-
-A caller names the instance that it wants in a header, whose value is called the *target*. The
-*status* of a ``MeasuredRequest`` is a label for the traffic reports, in which "" is a success.
-
-A ``MeasuredRequest`` tolerates repeated calls. Only the first ``end`` has an effect, whereas a
-later ``respond`` replaces the status of an earlier one.
-
-Finds out whether the caller of a request has disconnected.
-
-Most servers let the application finish such a request, and discard its response without an error.
-Neither ASGI nor WSGI can test a connection without reading from it, so each server needs its own
-test. With any other server, the functions return False.
+Most servers let the application finish a request whose caller has disconnected, and discard its
+response without an error. Neither ASGI nor WSGI can test a connection without reading from it, so
+``has_left_asgi`` and ``has_left_wsgi`` have a test for each server, and return False for any other.
 """
 
 import inspect
@@ -67,7 +49,6 @@ _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
 _NORMAL_CLOSURE = 1000
 """The code with which a WebSocket closes if the application names none."""
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
-"""The types of the messages that carry a response body."""
 
 _CHUNK_BYTES = 1 << 16
 """The size of the chunks in which a rejected body is read, which bounds memory use."""
@@ -122,8 +103,6 @@ class AppWrapper:
 
 
 class MeasuredApp(AppWrapper):
-    """An application with a ``Hook``, which has its service name and counts its requests."""
-
     def __init__(self, app: Any, hook: Hook) -> None:
         super().__init__(app)
         self._hook = hook
@@ -139,7 +118,6 @@ def has_left_asgi(send: object) -> bool:
 
 
 def has_left_wsgi(environ: dict[str, Any]) -> bool:
-    """Return True if the caller is known to have left."""
     if is_disconnected := environ.get("waitress.client_disconnected"):
         return bool(is_disconnected())
 
@@ -189,8 +167,6 @@ async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None
 
 
 class MeasuredAsgi(MeasuredApp):
-    """Wraps an ASGI application, and records each of its requests in the hook's meter."""
-
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await self.handle(scope, receive, send)
 
@@ -226,7 +202,6 @@ class MeasuredAsgi(MeasuredApp):
         return cast("Awaitable[None]", self._app(scope, receive, send))
 
     async def _request(self, scope: Any, receive: Any, send: Any, kind: RequestKind) -> None:
-        """Run an HTTP request, and record its response from the messages that pass by."""
         request = MeasuredRequest(self._meter, kind, scope.get("method", ""), scope.get("path", ""))
 
         async def receive_measured() -> Any:
@@ -305,8 +280,6 @@ class MeasuredAsgi(MeasuredApp):
 
 
 class MeasuredWsgi(MeasuredApp):
-    """Wraps a WSGI application, and records each of its requests in the hook's meter."""
-
     def __call__(
         self, environ: dict[str, Any], start_response: Callable[..., Any]
     ) -> Iterable[bytes]:
@@ -379,7 +352,6 @@ class _MeasuredResponse:
         self._body: Iterable[bytes] = ()
 
     def run(self, app: Any) -> Iterable[bytes]:
-        """Call the application, and return the body for the server."""
         # A WebSocket takes over the connection, so its handshake bypasses ``start_response``.
         is_websocket = self._environ.get("HTTP_UPGRADE", "").lower() == "websocket"
         if is_websocket:

@@ -1,51 +1,21 @@
-"""Combines the reports of a program's worker processes into one server.
+"""The registrar's side of the observers, which combines a program's workers into one server.
 
-This module runs in the *owner*, the process that registers the instance. Each worker has an
-*observer*, which reports the worker's address and requests, and the settings of its *hook*
-(Waypost's code in the application). The owner polls the observers, and forwards their reports to
-the registry.
+The registrar polls the observers, adds the instance's name and id to their reports, and forwards
+those to the registry.
 
-If the program has several servers, ``ServerChoice`` picks one. All workers with that address form
-the server, which can serve requests as long as one of them can.
-
-The owner's end of the connection to one worker process of a server.
-
-The *owner* is the process that registers the instance. Each worker has an *observer*, a thread that
-connects to the owner and sends a secret as its first line. The observer then sends its ``State``
-after each change, and a ``Report`` in response to each ``Poll``.
-
-Chooses the server to register if a program runs several, such as an API and an admin server.
-
-Each worker process reports the addresses of its server, and the settings of its *hook*, which is
-Waypost's code in that server. A hook is *in code* if the user has added it to the application.
-This module runs in the *owner*, the process that registers the instance. The owner has settings of
-its own, such as the options of ``waypost run``.
-
-The server on the port that the user has chosen wins, then one with a hook in code, and then the one
-that began to start first. ``ServerChoice._rank`` has the complete order.
-
-Gives a server that has lost all working workers some time to start new ones.
-
-Sends the load and traffic reports of a server's worker processes to the registry.
-
-The workers only measure. This module runs in the process that has registered their instance, and
-adds the instance's name and id to each report.
-
-Finds the requests in flight for which the stop of a server must wait.
-
-There are two sources. Each worker process reports the requests that have reached its application.
-The kernel's statistics of the server's sockets (see ``connections``) reveal the others: requests
-that a busy server queues, and uploads that it buffers.
+A program may run several servers, such as an API and an admin server. The one on the port that the
+user has chosen wins, then one with a hook in code, and then the one that began to start first (see
+``_rank``). All workers with that address form the server, which can serve requests as long as one
+of them can. A server that has lost all working workers gets some time to start new ones.
 """
 
 import asyncio
 import hmac
 import socket
-from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from time import monotonic
-from typing import Final, NamedTuple, Protocol, cast
+from typing import Final, cast
 
 import msgspec
 
@@ -85,19 +55,6 @@ _RESPONSE_S: Final = 0.25
 UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with --port or port=."
 
 
-class WorkerServer(Protocol):
-    """The server to which a ``Worker`` belongs. See ``ObservedServer``."""
-
-    connections: set["Worker"]
-    workers: list["Worker"]
-
-    def update(self) -> None: ...
-
-    def poll_for(self, worker: "Worker") -> Poll: ...
-
-    def forward(self, worker: "Worker", report: Report) -> None: ...
-
-
 class Worker(asyncio.Protocol):
     """The connection to one observer.
 
@@ -111,13 +68,12 @@ class Worker(asyncio.Protocol):
 
     state: State
 
-    def __init__(self, server: WorkerServer, secret: str) -> None:
+    def __init__(self, server: "ObservedServer", secret: str) -> None:
         self._server = server
         self._secret = secret
         self._buffer = b""
         self._is_authenticated = False
         self._is_foreign = False
-        """Whether the worker runs as another user."""
         self._timer: asyncio.TimerHandle | None = None
         """The one pending timer. Until the secret arrives, it aborts the connection after a while.
 
@@ -225,7 +181,6 @@ class Worker(asyncio.Protocol):
             settings.variables.pop("registry", None)
 
     def _restore_types(self, settings: InstanceSettings) -> None:
-        """Give the decoded settings their original types."""
         for values in settings.options, settings.variables:
             registry = conceal(values.pop("registry", None))
             if registry:
@@ -269,232 +224,6 @@ class Worker(asyncio.Protocol):
             self._timer.cancel()
 
 
-def workers_at(address: Listening, workers: list[Worker]) -> list[Worker]:
-    """Return the workers that listen at an address."""
-    return [worker for worker in workers if address in worker.state.addresses]
-
-
-class ServerChoice:
-    """Chooses among the servers of one program, and remembers the latest choice.
-
-    Attributes:
-        address: The address of the server that was chosen last, or None before the first choice.
-    """
-
-    def __init__(self, owner_settings: InstanceSettings, workers: list[Worker]) -> None:
-        """``workers`` is the live list of all the program's workers, oldest first."""
-        self._owner_settings = owner_settings
-        self._workers = workers
-        self.address: Listening | None = None
-
-    def choose(self, serving: list[Worker], *, may_wait: bool) -> Listening | None:
-        """Return the address of the best server among the workers that serve requests.
-
-        If ``may_wait`` is true, return None while a better server is expected to appear.
-        """
-        best = min(serving, key=self._rank)
-        if may_wait and self._expects_better(best, serving):
-            return None
-
-        self.address = preferred(best.state.addresses, self._chosen_port(best))
-        return self.address
-
-    def _rank(self, worker: Worker) -> tuple[bool, ...]:
-        """Return a worker's drawbacks, the most serious one first. The lowest rank wins."""
-        lacks_chosen_port = self._chosen_port(worker) not in worker.ports
-        serves_no_port = PLACEHOLDER_PORT in worker.ports  # A Celery worker is an example.
-        has_automatic_hook = not worker.state.is_in_code
-        changes_address = self.address not in worker.state.addresses
-        started_later = worker.ports.isdisjoint(self._first_ports())
-        return lacks_chosen_port, serves_no_port, has_automatic_hook, changes_address, started_later
-
-    def _expects_better(self, best: Worker, serving: list[Worker]) -> bool:
-        """Return True if the right server is still starting, or its workers are being replaced."""
-        is_chosen_by_user = best.state.is_in_code or self._chosen_port(best) in best.ports
-        if is_chosen_by_user:
-            return False
-
-        if self.address is None:  # Wait for a server that began to start earlier.
-            return bool(best.ports) and best.ports.isdisjoint(self._first_ports())
-        return not workers_at(self.address, serving)  # Wait for the previous choice to return.
-
-    def _chosen_port(self, worker: Worker) -> int | None:
-        """Return the port that the user has set for the owner, or else for a worker's hook."""
-        hooks_port = worker.state.settings.get("port")
-        return cast("int | None", self._owner_settings.get("port", hooks_port))
-
-    def _first_ports(self) -> set[int]:
-        """Return the ports of the server that began to start first."""
-        for worker in self._workers:
-            if worker.ports:
-                return worker.ports
-        return set()
-
-
-class ReplacementWait:
-    """The wait for a working worker, after which a server counts as down.
-
-    A wait lasts for ``REPLACEMENT_S``. While the server's port stays open, a slow application gets
-    twice the time of its first start instead.
-
-    Attributes:
-        has_expired: Whether the wait has ended without a working worker. ``reset`` clears it.
-    """
-
-    def __init__(self, server: Server, on_expiry: Callable[[], None]) -> None:
-        self._server = server
-        self._on_expiry = on_expiry
-        self._limit_s = REPLACEMENT_S
-        self._timer: asyncio.TimerHandle | None = None
-        """The latest timer, or None if no wait has begun since the last ``reset``."""
-        self.has_expired = False
-
-    def allow_for_start(self, start_s: float) -> None:
-        """Adapt the wait to an application whose first start has taken ``start_s`` seconds."""
-        self._limit_s = max(REPLACEMENT_S, 2 * start_s)
-
-    def begin(self) -> None:
-        """Begin to wait, unless a wait is in progress or has expired."""
-        if self._timer is None:
-            self._check_later(monotonic() + self._limit_s)
-
-    def reset(self) -> None:
-        """End the wait, because the server has a working worker."""
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = None
-        self.has_expired = False
-
-    def _check_later(self, until_s: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(REPLACEMENT_S, self._check, until_s)
-
-    def _check(self, until_s: float) -> None:
-        """Keep waiting while time is left and the port is open, and otherwise expire."""
-        listening = self._server.listening
-        if monotonic() < until_s and listening and not is_closed(listening):
-            self._check_later(until_s)
-        else:
-            self.has_expired = True
-            self._on_expiry()
-
-
-class Destination(NamedTuple):
-    """The client that sends the reports, and the instance that they describe."""
-
-    core: ClientCore
-    registration: Registration
-
-
-class ReportForwarder:
-    """Forwards the reports of one server's workers.
-
-    Attributes:
-        destination: Where the reports go, or None until the instance is registered.
-        sends_load: False if the instance's load is reported from another source than its workers.
-    """
-
-    def __init__(self) -> None:
-        self.destination: Destination | None = None
-        self.sends_load = True
-        self._load_interval_s = REPORT_S
-        """The time between two load reports, as the registry has last requested it."""
-
-    def report_to(self, core: ClientCore, registration: Registration) -> None:
-        """Send all further reports through this client, as those of this instance."""
-        self.destination = Destination(core, registration)
-        if core.traffic is not None:
-            core.traffic.source = "provider"
-
-    def forward(self, worker: Worker, report: Report, own_settings: InstanceSettings) -> None:
-        """Send a report, and poll a busy worker again when its next load report is due.
-
-        ``own_settings`` are those of this process, which apply where the worker has none.
-        """
-        if self.destination is None:
-            return
-
-        core, registration = self.destination
-        traffic = core.traffic
-        instance = registration.instance
-        if traffic is not None and report.counts:
-            version = own_settings.with_hook(worker.state.settings).get("version", "")
-            row = instance.service, instance.id, version
-            traffic.tally.add_all(row, report.counts, report.routes)
-            traffic.schedule()
-
-        if report.load is not None:
-            if self.sends_load:
-                self._send_load(core, registration, report.load)
-            worker.poll_later(self._load_interval_s)
-
-    def _send_load(self, core: ClientCore, registration: Registration, load: LoadReport) -> None:
-        connection = core.channel.connection
-        if connection is None or connection.is_silent:
-            return
-
-        instance = registration.instance
-        load = msgspec.structs.replace(load, service=instance.service, id=instance.id)
-        response = connection.start_request(wire.LOAD, wire.encode(load))
-        response.add_done_callback(self._set_load_interval)
-
-    def _set_load_interval(self, response: "asyncio.Future[bytes]") -> None:
-        """Read the response to a load report, which is the milliseconds until the next one."""
-        if not response.cancelled() and response.exception() is None:
-            self._load_interval_s = wire.decode_number(response.result()) / 1000
-
-
-class WorkerRequests:
-    """Combines the two sources during the stop of one server."""
-
-    def __init__(self) -> None:
-        self._sockets = Connections()
-
-    def in_flight(self, listening: Listening, workers: list[Worker]) -> list[InFlight] | None:
-        """Return the requests in flight, given the server's workers, which have just been polled.
-
-        Return None if the requests are unknown, because there are no workers to ask and the system
-        hides its sockets.
-        """
-        if not workers:
-            return self._sockets.requests(listening)
-        if all(worker.is_frozen for worker in workers):
-            return []
-
-        reported = _reported_requests(workers)
-        quiet_s = _longest_client_silence_s(listening, workers, reported)
-        # The workers report their streams, so the sockets need not guess which responses pause.
-        unreported = self._sockets.requests(listening, quiet_s=quiet_s, pauses=False)
-        return reported + (unreported or [])
-
-
-def _reported_requests(workers: list[Worker]) -> list[InFlight]:
-    requests: list[InFlight] = []
-    for worker in workers:
-        if worker.has_responded.is_set() and worker.requests is not None:
-            requests += worker.requests
-        elif not worker.is_frozen:
-            # A worker that has not reported is busy, so it has a request of unknown age.
-            requests.append(InFlight(age_s=inf))
-    return requests
-
-
-def _longest_client_silence_s(
-    listening: Listening, workers: list[Worker], reported: list[InFlight]
-) -> float:
-    """Return how long a client may have been silent for its socket to count as a request."""
-    # While a worker has not begun to respond to one request, others may be queued for any time.
-    lacks_response = any(request.stream_s is None for request in reported)
-    if lacks_response:
-        return inf
-
-    # Nothing is queued, so only an upload is left. Its client pauses no longer than a stream does.
-    has_websockets = any(worker.has_websockets for worker in workers)
-    if listening.protocol == "http" and not has_websockets:
-        return FIRST_PAUSE_S
-
-    return 0  # The messages of a WebSocket or of gRPC could be mistaken for an upload.
-
-
 class ObservedServer(Server):
     """A server whose workers have observers.
 
@@ -515,16 +244,28 @@ class ObservedServer(Server):
         self.workers: list[Worker] = []
         self.selected: list[Worker] = []
         self._own_settings = settings
-        """The owner's settings. ``settings`` combines them with those of the selected hook."""
+        """The registrar's settings. ``settings`` combines them with those of the selected hook."""
         self._listener = listener
         self._secret = secret
 
         self._began_s = monotonic()
-        self._choice = ServerChoice(settings, self.workers)
-        self._replacement = ReplacementWait(self, on_expiry=self.update)
+        self._chosen: Listening | None = None
+        """The address of the server that was chosen last, or None before the first choice."""
+
+        self._replacement_s = REPLACEMENT_S
+        """How long to wait for a working worker. A slow application gets twice its first start."""
+        self._replacement_timer: asyncio.TimerHandle | None = None
+        """The latest timer of that wait, or None while the server has a working worker."""
+        self._is_replacement_overdue = False
         self._is_stopping = False
-        self._requests = WorkerRequests()
-        self._forwarder = ReportForwarder()
+        self._sockets = Connections()
+
+        self._destination: tuple[ClientCore, Registration] | None = None
+        """Where the reports go, or None until the instance is registered."""
+        self._sends_load = True
+        """False if something other than the workers reports the instance's load."""
+        self._load_interval_s = REPORT_S
+        """The time between two load reports, as the registry has last requested it."""
         close_in_children(listener)
 
     async def watch(self) -> None:
@@ -547,7 +288,6 @@ class ObservedServer(Server):
     # The server's state
 
     def update(self) -> None:
-        """Derive the attributes from the state of the workers."""
         if self._is_stopping:  # The address and the health no longer matter.
             self.selected = self._workers_of(self.listening) if self.listening else []
             return
@@ -560,7 +300,7 @@ class ObservedServer(Server):
         if address is not None:
             is_first_address = self.listening is None
             if is_first_address:
-                self._replacement.allow_for_start(monotonic() - self._began_s)
+                self._replacement_s = max(REPLACEMENT_S, 2 * (monotonic() - self._began_s))
             self.listening = address
 
         self._select(self._workers_of(address) if address else [])
@@ -569,21 +309,58 @@ class ObservedServer(Server):
         self.changed.set()
 
     def _choose_server(self) -> Listening | None:
-        """Return the address of the best server among the serving workers, if there is one."""
+        """Return the address of the best server or None while none or a better one is expected."""
         serving = self.in_phase("serving")
         if not serving:
             return None
-        return self._choice.choose(serving, may_wait=not self._replacement.has_expired)
+
+        best = min(serving, key=self._rank)
+        if not self._is_replacement_overdue and self._expects_better(best, serving):
+            return None
+
+        self._chosen = preferred(best.state.addresses, self._chosen_port(best))
+        return self._chosen
+
+    def _rank(self, worker: Worker) -> tuple[bool, ...]:
+        """Return a worker's drawbacks, the most serious one first. The lowest rank wins."""
+        lacks_chosen_port = self._chosen_port(worker) not in worker.ports
+        serves_no_port = PLACEHOLDER_PORT in worker.ports  # A Celery worker is an example.
+        has_automatic_hook = not worker.state.is_in_code
+        changes_address = self._chosen not in worker.state.addresses
+        started_later = worker.ports.isdisjoint(self._first_ports())
+        return lacks_chosen_port, serves_no_port, has_automatic_hook, changes_address, started_later
+
+    def _expects_better(self, best: Worker, serving: list[Worker]) -> bool:
+        """Return True if the right server is still starting, or its workers are being replaced."""
+        is_chosen_by_user = best.state.is_in_code or self._chosen_port(best) in best.ports
+        if is_chosen_by_user:
+            return False
+
+        if self._chosen is None:  # Wait for a server that began to start earlier.
+            return bool(best.ports) and best.ports.isdisjoint(self._first_ports())
+        return not _workers_at(self._chosen, serving)  # Wait for the previous choice to return.
+
+    def _chosen_port(self, worker: Worker) -> int | None:
+        """Return the port that the user has set for the registrar, or else for a worker's hook."""
+        hooks_port = worker.state.settings.get("port")
+        return cast("int | None", self._own_settings.get("port", hooks_port))
+
+    def _first_ports(self) -> set[int]:
+        """Return the ports of the server that began to start first."""
+        for worker in self.workers:
+            if worker.ports:
+                return worker.ports
+        return set()
 
     def _apply_hook_settings(self, chosen: Listening | None) -> None:
-        """Combine the owner's settings with those of the chosen server's newest worker.
+        """Combine the registrar's settings with those of the chosen server's newest worker.
 
         Until the first worker serves, a worker that has imported the application stands in.
         """
         serving = self.in_phase("serving")
         if chosen is not None:
-            candidates = workers_at(chosen, serving)
-        elif not serving and self._choice.address is None:
+            candidates = _workers_at(chosen, serving)
+        elif not serving and self._chosen is None:
             candidates = self.in_phase("imported")
         else:
             return
@@ -615,7 +392,6 @@ class ObservedServer(Server):
         self.library = workers[-1].state.library if workers else ""
 
     def in_phase(self, phase: str) -> list[Worker]:
-        """Return the workers whose application is "imported", "starting" or "serving"."""
         return [worker for worker in self.workers if worker.state.phase == phase]
 
     def _workers_of(self, listening: Listening) -> list[Worker]:
@@ -625,7 +401,7 @@ class ObservedServer(Server):
         there are none either, they are those that have only imported the application.
         """
         serving = self.in_phase("serving")
-        workers = workers_at(listening, serving)
+        workers = _workers_at(listening, serving)
         if workers:
             return workers
 
@@ -641,18 +417,32 @@ class ObservedServer(Server):
         is_unobserved = not self.selected
         has_settled_worker = any(worker.is_settled for worker in self.selected)
         if is_listening and (is_unobserved or has_settled_worker):
-            self._replacement.reset()
-        elif self.listening is not None:  # The server has listened before.
-            self._replacement.begin()
+            if self._replacement_timer is not None:
+                self._replacement_timer.cancel()
+            self._replacement_timer = None
+            self._is_replacement_overdue = False
+        elif self.listening is not None and self._replacement_timer is None:
+            self._await_replacement(monotonic() + self._replacement_s)
+
+    def _await_replacement(self, until_s: float) -> None:
+        """Wait for ``REPLACEMENT_S``, and then until ``until_s`` as long as the port stays open."""
+
+        def check() -> None:
+            if monotonic() < until_s and self.listening and not is_closed(self.listening):
+                self._await_replacement(until_s)
+            else:
+                self._is_replacement_overdue = True
+                self.update()
+
+        self._replacement_timer = asyncio.get_running_loop().call_later(REPLACEMENT_S, check)
 
     def _update_health(self) -> None:
-        """Set ``is_frozen`` and ``why_unable``."""
         workers = self.selected
         responding = [worker for worker in workers if not worker.is_frozen]
         self.is_frozen = bool(workers) and not responding
 
         reasons = [worker.state.why_unable for worker in responding]
-        if self._replacement.has_expired:
+        if self._is_replacement_overdue:
             why = "the server does not accept requests"
         else:
             why = min(reasons, default="")  # A worker that can serve has "", which sorts first.
@@ -663,13 +453,16 @@ class ObservedServer(Server):
     # Reports
 
     def report_to(self, core: ClientCore, registration: Registration) -> None:
-        self._forwarder.report_to(core, registration)
+        self._destination = core, registration
+        if core.traffic is not None:
+            core.traffic.source = "provider"
+
         for worker in self.selected:
             worker.poll()
 
     def poll_for(self, worker: Worker) -> Poll:
         """Build the next poll for a worker. It names the instance only for a selected one."""
-        destination = self._forwarder.destination
+        destination = self._destination
         if destination is None or worker not in self.selected:
             return Poll(instance=None, is_stopping=self._is_stopping)
 
@@ -683,17 +476,61 @@ class ObservedServer(Server):
         )
 
     def forward(self, worker: Worker, report: Report) -> None:
-        """Send a worker's report to the registry, if the worker is a selected one."""
-        if worker in self.selected:
-            self._forwarder.forward(worker, report, self._own_settings)
+        """Send a selected worker's report, and poll a busy one again when the next is due."""
+        if self._destination is None or worker not in self.selected:
+            return
+
+        core, registration = self._destination
+        traffic = core.traffic
+        instance = registration.instance
+        if traffic is not None and report.counts:
+            version = self._own_settings.with_hook(worker.state.settings).get("version", "")
+            row = instance.service, instance.id, version
+            traffic.tally.add_all(row, report.counts, report.routes)
+            traffic.schedule()
+
+        if report.load is not None:
+            if self._sends_load:
+                self._send_load(core, registration, report.load)
+            worker.poll_later(self._load_interval_s)
+
+    def _send_load(self, core: ClientCore, registration: Registration, load: LoadReport) -> None:
+        connection = core.channel.connection
+        if connection is None or connection.is_silent:
+            return
+
+        instance = registration.instance
+        load = msgspec.structs.replace(load, service=instance.service, id=instance.id)
+        response = connection.start_request(wire.LOAD, wire.encode(load))
+        response.add_done_callback(self._set_load_interval)
+
+    def _set_load_interval(self, response: "asyncio.Future[bytes]") -> None:
+        """Read the response to a load report, which is the milliseconds until the next one."""
+        if not response.cancelled() and response.exception() is None:
+            self._load_interval_s = wire.decode_number(response.result()) / 1000
 
     # Stopping
 
     async def requests(self) -> list[InFlight] | None:
-        """Return the requests in flight, from the workers' reports and from the kernel."""
+        """Return the requests in flight, or None without workers on a system that hides sockets.
+
+        The workers report those that have reached the application. The kernel reveals the others:
+        requests that a busy server queues, and uploads that it buffers.
+        """
         assert self.listening is not None
         await self._poll_all()
-        return self._requests.in_flight(self.listening, workers_at(self.listening, self.selected))
+
+        workers = _workers_at(self.listening, self.selected)
+        if not workers:
+            return self._sockets.requests(self.listening)
+        if all(worker.is_frozen for worker in workers):
+            return []
+
+        reported = _reported_requests(workers)
+        quiet_s = _longest_client_silence_s(self.listening, workers, reported)
+        # The workers report their streams, so the sockets need not guess which responses pause.
+        unreported = self._sockets.requests(self.listening, quiet_s=quiet_s, pauses=False)
+        return reported + (unreported or [])
 
     async def stop(self) -> None:
         await self._poll_all()
@@ -708,3 +545,35 @@ class ObservedServer(Server):
             async with asyncio.timeout(_RESPONSE_S):
                 for worker in self.selected:
                     await worker.has_responded.wait()
+
+
+def _workers_at(address: Listening, workers: list[Worker]) -> list[Worker]:
+    return [worker for worker in workers if address in worker.state.addresses]
+
+
+def _reported_requests(workers: list[Worker]) -> list[InFlight]:
+    requests: list[InFlight] = []
+    for worker in workers:
+        if worker.has_responded.is_set() and worker.requests is not None:
+            requests += worker.requests
+        elif not worker.is_frozen:
+            # A worker that has not reported is busy, so it has a request of unknown age.
+            requests.append(InFlight(age_s=inf))
+    return requests
+
+
+def _longest_client_silence_s(
+    listening: Listening, workers: list[Worker], reported: list[InFlight]
+) -> float:
+    """Return how long a client may have been silent for its socket to count as a request."""
+    # While a worker has not begun to respond to one request, others may be queued for any time.
+    lacks_response = any(request.stream_s is None for request in reported)
+    if lacks_response:
+        return inf
+
+    # Nothing is queued, so only an upload is left. Its client pauses no longer than a stream does.
+    has_websockets = any(worker.has_websockets for worker in workers)
+    if listening.protocol == "http" and not has_websockets:
+        return FIRST_PAUSE_S
+
+    return 0  # The messages of a WebSocket or of gRPC could be mistaken for an upload.

@@ -1,13 +1,10 @@
-"""Reports one server in this process to the owner of its instance.
+"""Reports one server in this process to the registrar.
 
-The *owner* is the process that registers the instance. A *hook* is the part of Waypost that a
-server or an application loads to measure its requests. An observer connects the two. It has one
-thread, which sleeps until the owner polls it, and then responds with the hook's measurements.
-
-There are two kinds of owner:
+An observer's thread sleeps until the registrar polls it, and then responds with the hook's
+measurements. There are two kinds of registrar:
 
 - An ancestor process, such as ``waypost run``. It also handles the stop signal.
-- Otherwise, one of the server's workers (see ``ownership``). The observer then takes part in
+- Otherwise, one of the server's workers (see ``election``). The observer then takes part in
   choosing that worker, and delays SIGTERM until the instance is drained.
 """
 
@@ -20,7 +17,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Final
 
-from waypost._lifecycle.channel import ChannelAddress, connect, parent_owners
+from waypost._lifecycle.channel import ChannelAddress, connect, parent_registrars
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.messages import Active, Phase, Poll, Report, State, decode_poll, encode
 from waypost._lifecycle.settings import BLOCKED_S, LOOK_S, STARTING, WARN_S, hook_key
@@ -31,7 +28,7 @@ from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import Flag, OsLock, start_thread
 
 if TYPE_CHECKING:
-    from waypost._lifecycle.election import Ownership
+    from waypost._lifecycle.election import Election
 
 log = SafeLogger("waypost.integrations")
 
@@ -41,22 +38,22 @@ CallSoon = Callable[[Callable[[], object]], object]
 
 
 class Link:
-    """A connection to an owner, on which any thread may send."""
+    """A connection to a registrar, on which any thread may send."""
 
-    def __init__(self, owner: ChannelAddress) -> None:
+    def __init__(self, registrar: ChannelAddress) -> None:
         """Connect, or raise ``OSError``."""
-        self._socket = connect(owner)
+        self._socket = connect(registrar)
         self._lock = OsLock()
         self._pid = os.getpid()
         close_in_children(self._socket)
 
     def send(self, message: State | Report | Active) -> None:
         if self._pid == os.getpid():  # A forked child must not send for its parent.
-            with suppress(OSError), self._lock:  # The reading thread notices a lost owner.
+            with suppress(OSError), self._lock:  # The reading thread notices a lost registrar.
                 self._socket.sendall(encode(message), getattr(socket, "MSG_NOSIGNAL", 0))
 
     def polls(self) -> Iterator[Poll]:
-        """Yield the owner's polls until either side ends the connection."""
+        """Yield the registrar's polls until either side ends the connection."""
         rest = b""
         with suppress(OSError):
             while data := self._socket.recv(4096):
@@ -64,7 +61,7 @@ class Link:
                 yield from map(decode_poll, lines)
 
     def end(self) -> None:
-        """Make the owner close the connection, after it has read all messages."""
+        """Make the registrar close the connection, after it has read all messages."""
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
 
@@ -106,17 +103,17 @@ class Observer:
             is_in_code=hook.is_in_code,
         )
 
-        self._parent = parent_owners.get(hook_key(hook.name))
-        """The address of the ancestor that owns the instance, or None if a worker must own it."""
+        self._parent = parent_registrars.get(hook_key(hook.name))
+        """The address of the ancestor that is the registrar, or None if a worker must be."""
         self.hold_signal: Callable[[], object] = stop_signal.install
         if self._parent is not None:  # The ancestor receives the signal, and drains the instance.
             self.hold_signal = lambda: None
 
         self._link: Link | None = None
-        self._ownership: Ownership | None = None
-        """This worker's part in choosing an owner. It stays None if an ancestor is the owner."""
+        self._election: Election | None = None
+        """This worker's part in choosing a registrar. It stays None if that is an ancestor."""
         self._lock = OsLock()
-        """Keeps the observer's thread from joining an ownership after ``leave`` has begun."""
+        """Keeps the observer's thread from joining an election after ``leave`` has begun."""
         self._started = Flag()
         """A flag that is set when the server serves, or when the observer leaves before that."""
         self._is_leaving = False
@@ -128,9 +125,9 @@ class Observer:
         if self._parent is None:
             # Import the module now. On the observer's thread, the import could coincide with a
             # fork, and would then never finish in the child. Only this case needs ``_join``.
-            from waypost._lifecycle.election import Ownership as OwnershipClass
+            from waypost._lifecycle.election import Election as ElectionClass
 
-            self._join = OwnershipClass.join
+            self._join = ElectionClass.join
         elif not self._connect(self._parent):
             log.warning(
                 "The hook of %s cannot reach the process that registers it, so its requests are "
@@ -184,14 +181,14 @@ class Observer:
     def leave(self, *, drain: bool) -> None:
         """Block until the instance is drained, deregistered or taken over by another worker.
 
-        Pass ``drain=True`` only if the server keeps serving during this call. If an ancestor owns
-        the instance, the call has no effect.
+        Pass ``drain=True`` only if the server keeps serving during this call. If an ancestor is the
+        registrar, the call has no effect.
         """
         with self._lock:
             self._is_leaving = True
         self._started.set()
-        if self._ownership is not None:
-            self._ownership.leave(self, drain=drain)
+        if self._election is not None:
+            self._election.leave(self, drain=drain)
 
     def close(self) -> None:
         """Send the last report, and end the observation."""
@@ -211,12 +208,12 @@ class Observer:
             link.end()
 
     def _run(self) -> None:
-        """Respond to the owner's polls. This is the observer's thread."""
+        """Respond to the registrar's polls. This is the observer's thread."""
         if self._parent is not None:
             self._respond()
         else:
             self._wait_for_start()
-            self._respond_to_owning_workers()
+            self._respond_to_elected_workers()
 
     def _wait_for_start(self) -> None:
         if not self._started.wait(WARN_S):
@@ -224,23 +221,23 @@ class Observer:
             log.warning("%s is not registered yet, because %s", self.hook.name, why)
         self._started.wait()
 
-    def _respond_to_owning_workers(self) -> None:
-        """Join the server's workers, and respond to each one that becomes the owner in turn."""
+    def _respond_to_elected_workers(self) -> None:
+        """Join the server's workers, and respond to each one that becomes the registrar."""
         with self._lock:
             if self._is_leaving or self._target.socket is None or stop_signal.is_stopping():
                 return
-            ownership = self._join(self, self.hook.settings, self._target.socket)
-            self._ownership = ownership
+            election = self._join(self, self.hook.settings, self._target.socket)
+            self._election = election
 
-        while not ownership.has_ended.is_set and self in observers:
-            owner = ownership.find_or_become_owner()
-            if owner is not None and self._connect(owner):
+        while not election.has_ended.is_set and self in observers:
+            registrar = election.find_or_become_registrar()
+            if registrar is not None and self._connect(registrar):
                 self._respond()
-            ownership.has_ended.wait(LOOK_S)
+            election.has_ended.wait(LOOK_S)
 
-    def _connect(self, owner: ChannelAddress) -> bool:
+    def _connect(self, registrar: ChannelAddress) -> bool:
         try:
-            self._link = Link(owner)
+            self._link = Link(registrar)
         except OSError:
             return False
         self._send(self._state)
@@ -252,7 +249,6 @@ class Observer:
             link.send(message)
 
     def _respond(self) -> None:
-        """Respond to the polls of one owner."""
         link = self._link
         if link is None:
             return
@@ -276,8 +272,8 @@ class Observer:
                 self._target.note_full_name(self.hook.name, service)
             report = self._take_report()
             if report.load is None:
-                # The owner rarely polls an idle worker, so announce the next request. If one has
-                # begun since the report was taken, the owner's next regular poll finds it.
+                # The registrar rarely polls an idle worker, so announce the next request. If one
+                # has begun since the report was taken, the next regular poll finds it.
                 meter.on_request = partial(self._send, Active())
 
         if poll.is_stopping:
@@ -293,7 +289,7 @@ class Observer:
     def _ping_loop(self) -> None:
         """Schedule a function on the server's event loop, and report if the last one is overdue.
 
-        This thread responds to polls even while the loop is blocked, so the owner would not notice.
+        This thread responds to polls even while the loop is blocked, so nobody else would notice.
         """
 
         def respond() -> None:

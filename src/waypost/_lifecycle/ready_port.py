@@ -21,8 +21,18 @@ _HEAD_BYTES_MAX: Final = 16_384
 _CONNECTIONS_MAX: Final = 64
 """The oldest connection is closed above this number, so idle ones cannot keep a probe out."""
 
-Source = Callable[[], str]
+WhyUnready = Callable[[], str]
 """Returns the reason why an instance is not ready, or ""."""
+
+
+def text_response(status: str, text: str, headers: str = "", *, has_body: bool = True) -> bytes:
+    """Encode the only response of a connection. Each line of ``headers`` ends with CRLF."""
+    body = text.encode()
+    head = (
+        f"HTTP/1.1 {status}\r\n{headers}connection: close\r\ncontent-type: text/plain\r\n"
+        f"content-length: {len(body)}\r\n\r\n"
+    )
+    return head.encode() + (body if has_body else b"")
 
 
 class ReadyPort:
@@ -30,7 +40,7 @@ class ReadyPort:
 
     def __init__(self, listener: socket.socket) -> None:
         self._port = listener.getsockname()[1]
-        self._sources: list[Source] = []
+        self._instances: list[WhyUnready] = []
         self._writers: list[asyncio.StreamWriter] = []
         self._server = asyncio.create_task(
             asyncio.start_server(self._respond, sock=listener, limit=_HEAD_BYTES_MAX)
@@ -38,18 +48,20 @@ class ReadyPort:
         close_in_children(listener)
 
     @staticmethod
-    def open(port: int, source: Source, listener: socket.socket | None = None) -> "ReadyPort":
+    def open(
+        port: int, why_unready: WhyUnready, listener: socket.socket | None = None
+    ) -> "ReadyPort":
         """Add an instance to a port, for which a socket may exist. Raises ``Invalid`` if in use."""
         if port not in _open:
             _open[port] = ReadyPort(listener or open_ready_port(port))
-        _open[port]._sources.append(source)
+        _open[port]._instances.append(why_unready)
         return _open[port]
 
-    async def close(self, source: Source) -> None:
+    async def close(self, why_unready: WhyUnready) -> None:
         """Remove an instance, and close the port after the last one."""
         server = await self._server
-        self._sources.remove(source)
-        if not self._sources:
+        self._instances.remove(why_unready)
+        if not self._instances:
             del _open[self._port]
             server.close()
             for writer in self._writers:
@@ -80,16 +92,12 @@ class ReadyPort:
             status = "200 OK"
             text = REASONS["ready"]
 
-        head = (
-            f"HTTP/1.1 {status}\r\nallow: GET, HEAD, OPTIONS\r\ncache-control: no-store\r\n"
-            f"connection: close\r\ncontent-type: text/plain\r\n"
-            f"content-length: {len(text) + 1}\r\n\r\n"
-        )
-        return (head if method == b"HEAD" else f"{head}{text}\n").encode()
+        headers = "allow: GET, HEAD, OPTIONS\r\ncache-control: no-store\r\n"
+        return text_response(status, f"{text}\n", headers, has_body=method != b"HEAD")
 
     def _why_unready(self) -> str:
         """Return the different reasons of the instances, or "" if all of them are ready."""
-        reasons = {source() for source in self._sources}
+        reasons = {why_unready() for why_unready in self._instances}
         return " ".join(sorted(reasons - {""}))
 
 

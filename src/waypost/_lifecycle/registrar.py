@@ -1,17 +1,10 @@
-"""Keeps the registration of one instance in line with its server.
+"""Keeps the registration of one instance in line with its server, and follows its readiness.
 
-Logs when an instance's health check fails and recovers, which only the registry knows.
-
-Follows the registry's verdict on a new instance until that instance is ready.
-
-An instance becomes ready when the registry reports that it is healthy and that its version is
-accepted. Polling then stops, because a later verdict or an outage of the registry must not take
-running servers out of a load balancer. That includes a refused token, because a login can expire
-during an outage, and a registry that has lost its data refuses every token.
+It also logs when the instance's checks fail and recover, which only the registry knows.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -53,98 +46,8 @@ _REFUSED_S: Final = 30.0
 """The pause before a refused replica tries again. Each attempt takes an entry in the log."""
 
 
-async def log_checks(core: ClientCore, registration: Registration, interval_s: float) -> None:
-    """Log each time that the instance's checks begin to fail or pass again, until canceled.
-
-    This polls as often as the checks run, because a watch would send all of the service's changes.
-    """
-    is_failing = False
-    while True:
-        await asyncio.sleep(interval_s)
-        instance = registration.instance
-        service = verbatim(instance.service)
-        name = f"{instance.service}/{instance.id}"
-
-        with suppress(WaypostError):  # The client logs an outage itself.
-            readiness = await core.readiness(ReadyRequest(service, instance=instance.id))
-            state = readiness.state
-            if is_failing and state in ("ready", "canary"):
-                is_failing = False
-                log.announce(f"The health checks of {name} pass again.")
-            elif state == "unhealthy" and not is_failing:
-                results = (await Registry(core).checks(service)).checks
-                is_failing = _log_failures(results, instance.id, name)
-
-
-def _log_failures(results: Iterable[CheckState], instance_id: str, name: str) -> bool:
-    """Log the failed checks of one instance. Return True if there are any."""
-    has_logged = False
-    for result in results:
-        # A check that has not run yet is critical too, but has no output.
-        has_failed = result.status == "critical" and bool(result.output)
-        if result.id == instance_id and has_failed:
-            has_logged = True
-            why = result.output[:_OUTPUT_CHARS_MAX]
-            log.warning("The health check %r of %s fails: %s", result.check.id, name, why)
-    return has_logged
-
-
-class ReadinessFollower:
-    """Keeps the verdict on one server's instance up to date, in a background task.
-
-    Attributes:
-        verdict: The registry's latest response about the readiness of the instance.
-    """
-
-    def __init__(self, server: Server, events: Events, is_stopping: Callable[[], bool]) -> None:
-        self._server = server
-        self._events = events
-        self._is_stopping = is_stopping
-        self._task: asyncio.Task[None] | None = None
-        self.verdict: ReadyState = "unregistered"
-
-    def follow(self, core: ClientCore, registration: Registration) -> None:
-        """Start the task, unless it has been started since the last ``stop``."""
-        if self._task is None:
-            self._task = start_task("readiness", partial(self._run, core, registration))
-
-    def stop(self) -> None:
-        """Cancel the task, and keep the verdict."""
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
-
-    def reset(self) -> None:
-        """Cancel the task, and forget the verdict, because the instance needs a new one."""
-        self.stop()
-        self.verdict = "unregistered"
-
-    async def _run(self, core: ClientCore, registration: Registration) -> None:
-        """Update ``verdict`` until it is "ready", and then wait for the end of the registration."""
-        while self.verdict != "ready":
-            instance = registration.instance
-            request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
-            async for status, error in follow_readiness(core, request):
-                state = status.state
-                if registration.instance.id != instance.id:
-                    break  # The instance has got another id, so start again with that one.
-
-                # Log each new reason, because Kubernetes does not show the body of a failed probe.
-                # "unhealthy" is left out, because every check fails until it first passes.
-                is_new_reason = state not in (self.verdict, "ready", "unhealthy")
-                if is_new_reason and not self._is_stopping():
-                    log.announce(f"{instance.service} is not ready. {error or status.why}")
-                self.verdict = state
-                self._events.updated()
-
-        # The registry may end the registration, for example if another instance supersedes it.
-        # Wake the lifecycle then, so that it reports the error without waiting for its next update.
-        await registration.ended()
-        self._server.changed.set()
-
-
 class Predecessor(NamedTuple):
-    """The instance that another worker has owned, and that this process continues."""
+    """The instance that another worker has registered, and that this process continues."""
 
     id: str
     incarnation: int
@@ -164,7 +67,7 @@ class Registrar:
     Attributes:
         core: The client of the registry, or None while there is none.
         registration: The instance's registration, or None while there is none.
-        readiness: The registry's verdict on the instance.
+        readiness: The registry's latest response about the instance.
         is_refused: Whether a refusal was reported, and no registration has succeeded since.
         predecessor: The instance that the next registration continues. A process that takes over
             from another worker sets it before the first ``update``.
@@ -177,7 +80,7 @@ class Registrar:
 
         self.core: ClientCore | None = None
         self.registration: Registration | None = None
-        self.readiness = ReadinessFollower(server, events, lambda: self.ending is not None)
+        self.readiness: ReadyState = "unregistered"
         self.is_refused = False
         self.predecessor: Predecessor | None = None
         self.ending: Ending | None = None
@@ -186,15 +89,15 @@ class Registrar:
         """The settings that ``_apply`` has last seen. If it is empty, ``_apply`` tries again."""
         self._is_announced = False
         """Whether the current registration has been announced. A refusal resets it."""
+        self._following: asyncio.Task[None] | None = None
+        """The task that updates ``readiness``."""
         self._check_log: asyncio.Task[None] | None = None
-        """The task that logs the changes of the instance's checks."""
         self._refused_at_s: float | None = None
         """The event loop's time at which the registry has last refused the instance for good."""
         self._why_waiting = ""
         """The latest logged reason why the claim is waiting."""
 
     async def update(self, listening: Listening) -> None:
-        """Bring the registry up to date with the server."""
         server = self._server
         if self.core is not None:
             # A frozen server must not look alive, so its connection to the registry is suspended.
@@ -232,13 +135,52 @@ class Registrar:
             server.report_to(core, registration)
             self._events.registered(registration.instance, server.library)
 
-        self.readiness.follow(core, registration)
+        if self._following is None:
+            follow = partial(self._follow_readiness, core, registration)
+            self._following = start_task("readiness", follow)
 
         checks = server.settings.get("checks")
         if checks and self._check_log is None:
             interval_s = min(check.interval for check in checks)
-            log_changes = partial(log_checks, core, registration, interval_s)
+            log_changes = partial(_log_checks, core, registration, interval_s)
             self._check_log = start_task("check log", log_changes)
+
+    async def _follow_readiness(self, core: ClientCore, registration: Registration) -> None:
+        """Update ``readiness`` until it is "ready", and then wait for the end of the registration.
+
+        A later verdict or an outage of the registry must not take running servers out of a load
+        balancer. That includes a refused token, because a login can expire during an outage, and a
+        registry that has lost its data refuses every token.
+        """
+        while self.readiness != "ready":
+            instance = registration.instance
+            request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
+            async for status, error in follow_readiness(core, request):
+                state = status.state
+                if registration.instance.id != instance.id:
+                    break  # The instance has got another id, so start again with that one.
+
+                # Log each new reason, because Kubernetes does not show the body of a failed probe.
+                # "unhealthy" is left out, because every check fails until it first passes.
+                is_new_reason = state not in (self.readiness, "ready", "unhealthy")
+                if is_new_reason and self.ending is None:
+                    log.announce(f"{instance.service} is not ready. {error or status.why}")
+                self.readiness = state
+                self._events.updated()
+
+        # The registry may end the registration, for example if another instance supersedes it.
+        # Wake the lifecycle then, so that it reports the error without waiting for its next update.
+        await registration.ended()
+        self._server.changed.set()
+
+    def _stop_following(self) -> None:
+        if self._following is not None:
+            self._following.cancel()
+            self._following = None
+
+    def _forget_readiness(self) -> None:
+        self._stop_following()
+        self.readiness = "unregistered"
 
     async def _apply(self, settings: InstanceSettings, listening: Listening) -> None:
         """Register the instance, or change it if its settings or its address have changed."""
@@ -258,13 +200,13 @@ class Registrar:
         can_update = changed_keys <= _UPDATABLE and changed_keys <= arguments.keys()
         if self.registration is not None and can_update:
             if "version" in changed_keys:
-                self.readiness.reset()
+                self._forget_readiness()
             await self.registration.update(**{key: arguments[key] for key in changed_keys})
             return
 
         is_first_attempt = not old
         if not is_first_attempt:  # The first attempt keeps a verdict that a predecessor has left.
-            self.readiness.reset()
+            self._forget_readiness()
         await self.leave()
         await self._register(settings, arguments)
 
@@ -274,7 +216,7 @@ class Registrar:
         if options.static is not None or not settings.get("registers", True):
             why = NOT_REGISTERED if options.static is None else _STATIC_REGISTRY
             log.warning("%s %s", settings.name, why)
-            self.readiness.verdict = "ready"
+            self.readiness = "ready"
             return
 
         self.core = ClientCore(options)
@@ -361,7 +303,7 @@ class Registrar:
         # A pending registration is dropped too. It would be sent after an outage, without a look.
 
         self._applied = {}
-        self.readiness.reset()
+        self._forget_readiness()
         await self.leave()
 
     def _report_refusal(self, error: WaypostError) -> None:
@@ -377,7 +319,7 @@ class Registrar:
 
     async def leave(self) -> None:
         """Deregister the instance or hand it over, and close the client."""
-        self.readiness.stop()
+        self._stop_following()
         self.stop_check_log()
         core = self.core
         if core is None:
@@ -411,3 +353,39 @@ async def _record_of(core: ClientCore, service: str, instance_id: str | None) ->
     """Return an instance as the whole cluster knows it now, or None if it is not registered."""
     result = await Registry(core).resolve(service, health="any", consistency="linearizable")
     return next((record for record in result.records if record.instance.id == instance_id), None)
+
+
+async def _log_checks(core: ClientCore, registration: Registration, interval_s: float) -> None:
+    """Log each time that the instance's checks begin to fail or pass again, until canceled.
+
+    This polls as often as the checks run, because a watch would send all of the service's changes.
+    """
+    is_failing = False
+    while True:
+        await asyncio.sleep(interval_s)
+        instance = registration.instance
+        service = verbatim(instance.service)
+        name = f"{instance.service}/{instance.id}"
+
+        with suppress(WaypostError):  # The client logs an outage itself.
+            readiness = await core.readiness(ReadyRequest(service, instance=instance.id))
+            state = readiness.state
+            if is_failing and state in ("ready", "canary"):
+                is_failing = False
+                log.announce(f"The health checks of {name} pass again.")
+            elif state == "unhealthy" and not is_failing:
+                results = (await Registry(core).checks(service)).checks
+                is_failing = _log_failures(results, instance.id, name)
+
+
+def _log_failures(results: Iterable[CheckState], instance_id: str, name: str) -> bool:
+    """Log the failed checks of one instance. Return True if there are any."""
+    has_logged = False
+    for result in results:
+        # A check that has not run yet is critical too, but has no output.
+        has_failed = result.status == "critical" and bool(result.output)
+        if result.id == instance_id and has_failed:
+            has_logged = True
+            why = result.output[:_OUTPUT_CHARS_MAX]
+            log.warning("The health check %r of %s fails: %s", result.check.id, name, why)
+    return has_logged

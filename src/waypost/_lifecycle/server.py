@@ -1,7 +1,6 @@
 """The two objects with which a ``Lifecycle`` works: its ``Server`` and its ``Events``.
 
-A lifecycle keeps one server registered. It reads the server's address and health from a ``Server``,
-and reports its own progress to an ``Events``. Each way to run a server has its own subclasses.
+Each way to run a server has its own subclasses.
 """
 
 import asyncio
@@ -102,7 +101,6 @@ class Events:
 
 
 def announcement(instance: Instance, library: str) -> str:
-    """Return the log message about a new registration."""
     address = join_host_port(instance.host, instance.port)
     discovery = f" It found {library}." if library else ""
     how = " with mutual TLS" if MTLS_KEY in instance.meta else ""

@@ -1,14 +1,7 @@
 """The settings of an instance, from options and variables, and their defaults.
 
-Two parties can have settings: the *owner*, which is the process that registers the instance, and a
-*hook*, which is Waypost's code inside the application.
-
-The options "drain" and "linger" set the times of a stop, which has three steps:
-
-1. Wait until the consumers confirm that they send no new calls, for up to ``confirm_s``.
-2. Keep serving for ``linger_s``, for the calls that are already on their way.
-3. Wait for the requests in flight, until the stop has lasted for ``requests_s``. A streamed
-   response gets only ``stream_s``.
+Both the registrar and a hook can have settings. The options "drain" and "linger" give the times for
+the three steps of a drain: ``confirm_s``, ``linger_s``, and ``requests_s`` or ``stream_s``.
 """
 
 import os
@@ -79,7 +72,7 @@ def given(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _with_absolute_path(registry: str) -> str:
-    """Make "@FILE" valid for an owner that has another directory."""
+    """Make "@FILE" valid for a registrar that has another directory."""
     if not str(registry).startswith("@"):
         return registry
     path = Path(registry[1:].strip())
@@ -87,7 +80,7 @@ def _with_absolute_path(registry: str) -> str:
 
 
 def hook_key(name: str) -> str:
-    """Return the form of a name by which a hook and its owner find each other."""
+    """Return the form of a name by which a hook and its registrar find each other."""
     return name.lower()
 
 
@@ -108,14 +101,14 @@ class InstanceSettings(NamedTuple):
         return self.options.get(key, self.variables.get(key, default))
 
     def with_hook(self, hook: "InstanceSettings") -> "InstanceSettings":
-        """Combine these settings, which are the owner's, with those of a hook.
+        """Combine these settings, which are the registrar's, with those of a hook.
 
         The hook's settings win, except for the options "port" and "ready_port", and for $WAYPOST.
         """
-        # Keep the owner's ports, because they describe this deployment, such as a proxy's port.
+        # Keep the registrar's ports, because they describe this deployment, such as a proxy's port.
         options = self.options | hook.options | _only(self.options, "port", "ready_port")
-        # Keep the owner's $WAYPOST, because the program's may name a file that disappears with one
-        # of its workers.
+        # Keep the registrar's $WAYPOST, because the program's may name a file that disappears
+        # with one of its workers.
         variables = self.variables | hook.variables | _only(self.variables, "registry")
         return hook._replace(name=self.name, options=options, variables=variables)
 
@@ -150,7 +143,6 @@ class InstanceSettings(NamedTuple):
 
     @property
     def confirm_s(self) -> float:
-        """How long a stop waits for consumers."""
         return float(min(self.get("drain", DRAIN_S), CONFIRM_S))
 
     @property

@@ -3,13 +3,9 @@
 Servers stop accepting connections before they run the application's shutdown code, which is too
 late to drain. They receive the signal through ``signal.signal``, or through their event loop.
 
-On Windows, ``console_events`` delays Ctrl-C and Ctrl-Break instead.
-
-Delays Ctrl-C and Ctrl-Break on Windows, where they take the place of SIGTERM.
-
-Windows calls the handlers of a console event on a new thread, the most recent handler first. The
-server's signal handler therefore runs only after this module's handler has returned. A process that
-is ended with ``TerminateProcess`` receives no event, and cannot drain.
+On Windows, Ctrl-C and Ctrl-Break are delayed instead. Windows calls the handlers of such an event
+on a new thread, the most recent handler first, so the server's runs only after ours has returned. A
+process that is ended with ``TerminateProcess`` receives no event, and cannot drain.
 """
 
 import atexit
@@ -101,8 +97,6 @@ class StopSignal:
     def install(self) -> None:
         """Install a handler that drains the instance before the server's handler runs."""
         if sys.platform == "win32":
-            from waypost._lifecycle.stop_signal import before_console_event
-
             if not self._has_console_handler:
                 self._has_console_handler = True
                 before_console_event(self._drain_and_wait)

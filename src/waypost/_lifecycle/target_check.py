@@ -1,11 +1,7 @@
 """Decides whether a call that has reached this process was meant for another service.
 
-That happens if a consumer has an outdated address, which another service now uses. A call therefore
-has a header with its *target*, such as "orders@10.0.0.5:8000" (see ``call_target``). A *hook*,
-which is Waypost's code in an application, rejects a call whose target has this server's address but
-another service's name.
-
-There are two exceptions, in which the other name is accepted:
+A hook rejects a call whose target (see ``call_target``) has this server's address but another
+service's name. There are two exceptions, in which the other name is accepted:
 
 - The process has another hook with that name, which may belong to the same server.
 - The process has itself registered that name at the port.
@@ -79,7 +75,6 @@ class HookedService:
             self._stopped_s = inf
 
     def note_stop(self) -> None:
-        """Record that the hook's server is stopping."""
         self._stopped_s = min(self._stopped_s, monotonic())
 
     @property
@@ -200,7 +195,6 @@ def _first_label(host: str) -> str:
 
 
 def rejection_response(target: str) -> tuple[list[tuple[str, str]], bytes]:
-    """Return the headers and the body of the response that rejects a call."""
     body = f"{REJECTION}\n".encode()
     headers = [
         (REJECTED_HEADER, target),

@@ -1,11 +1,11 @@
 """Lets the workers of a server share one instance, coordinated through file locks.
 
-The workers open one file, which has a record of the instance and two locks:
+The workers open one file, which has a ``SharedInstance`` and two locks:
 
-- Every serving worker holds the *serving* lock in shared mode. A worker that can take it in
+- Every serving worker holds the serving lock in shared mode. A worker that can take it in
   exclusive mode therefore knows that no other worker serves.
-- One worker holds the *owner* lock. It keeps the instance registered, and writes the record. If it
-  dies, the kernel releases its locks, and another worker takes over the same instance.
+- The registrar holds the other lock, and writes the file. If it dies, the kernel releases its
+  locks, and another worker takes over the same instance.
 
 Processes that are served through the same port of a proxy count as workers of one server.
 """
@@ -33,25 +33,24 @@ from waypost._protocol.routing.readiness import ReadyState
 
 log = SafeLogger("waypost.integrations")
 
-_RECORD_BYTES: Final = 512
-"""The fixed size of the instance record in the lock file.
+_SHARED_BYTES: Final = 512
+"""The fixed size of the ``SharedInstance`` in the file. The bytes that are locked follow it.
 
-The size is enough for the longest instance id, four numbers, a state and a channel.
-The bytes that are locked follow the record.
+It fits the longest instance id, four numbers, a state and a channel.
 """
 
 
 class SharedInstance(msgspec.Struct, array_like=True):
-    """The record with which an owner lets the other workers find it and take over."""
+    """What the other workers need to find the registrar, and to take over."""
 
     id: str = ""
     incarnation: int = 0
     registered_by: int = 0
-    """The process id of the latest owner that has registered the instance."""
+    """The process id of the latest registrar that has registered the instance."""
     channel: tuple[str, str] = ("", "")
-    """The address and the secret with which observers connect to the owner."""
+    """The address and the secret with which observers connect to the registrar."""
     supervisor: int | None = None
-    """The ``supervisor_id`` of the owner."""
+    """The ``supervisor_id`` of the registrar."""
     state: ReadyState = "unregistered"
     """The latest readiness. A worker that takes over a ready instance does not poll again."""
     version_checksum: int = 0
@@ -66,15 +65,15 @@ class Workers(ABC):
 
     @abstractmethod
     def read(self) -> SharedInstance | None:
-        """Return the record of the instance, or None if there is none."""
+        """Return the instance, or None if there is none."""
 
     @abstractmethod
     def note(self, instance: SharedInstance | None) -> None:
-        """Write the record of the instance, or clear it with None."""
+        """Write the instance, or clear it with None."""
 
     @abstractmethod
-    def become_owner(self) -> bool:
-        """Try to become the owner without waiting. Return True on success."""
+    def become_registrar(self) -> bool:
+        """Try to become the registrar without waiting. Return True on success."""
 
     @abstractmethod
     def others_serve(self) -> bool:
@@ -82,7 +81,7 @@ class Workers(ABC):
 
     @abstractmethod
     def resign(self) -> None:
-        """Let another worker become the owner."""
+        """Let another worker become the registrar."""
 
     @abstractmethod
     def close(self) -> None:
@@ -90,7 +89,7 @@ class Workers(ABC):
 
 
 class SoleWorker(Workers):
-    """A process that does not share its instance, and keeps the record in memory."""
+    """A process that does not share its instance."""
 
     is_shared = False
     instance: SharedInstance | None = None
@@ -101,7 +100,7 @@ class SoleWorker(Workers):
     def note(self, instance: SharedInstance | None) -> None:
         self.instance = instance
 
-    def become_owner(self) -> bool:
+    def become_registrar(self) -> bool:
         return True
 
     def others_serve(self) -> bool:
@@ -129,12 +128,12 @@ class SharingWorker(Workers):
     def _join(self) -> bool:
         """Open and lock the file. Return False if its last user has deleted it in the meantime."""
         self._file = _open_private(self._path)
-        self._serving = ByteLock(self._file, _RECORD_BYTES)
-        self._owner = ByteLock(self._file, _RECORD_BYTES + 1)
+        self._serving = ByteLock(self._file, _SHARED_BYTES)
+        self._registrar = ByteLock(self._file, _SHARED_BYTES + 1)
 
-        # If no other worker serves, the file may still have a record. It is kept if its writer had
-        # the same supervisor, which is replacing its workers. Any other record is left over from a
-        # server that was killed.
+        # If no other worker serves, the file may still have an instance. It is kept if its writer
+        # had the same supervisor, which is replacing its workers. Any other one is left over from
+        # a server that was killed.
         is_alone = self._serving.try_exclusive()
         previous = self.read() if is_alone else None
         if previous is not None:
@@ -150,16 +149,16 @@ class SharingWorker(Workers):
     def read(self) -> SharedInstance | None:
         with suppress(*UNDECODABLE), self._position:
             os.lseek(self._file, 0, os.SEEK_SET)
-            return msgspec.json.decode(os.read(self._file, _RECORD_BYTES), type=SharedInstance)
+            return msgspec.json.decode(os.read(self._file, _SHARED_BYTES), type=SharedInstance)
         return None
 
     def note(self, instance: SharedInstance | None) -> None:
         with self._position:
             os.lseek(self._file, 0, os.SEEK_SET)
-            os.write(self._file, msgspec.json.encode(instance).ljust(_RECORD_BYTES))
+            os.write(self._file, msgspec.json.encode(instance).ljust(_SHARED_BYTES))
 
-    def become_owner(self) -> bool:
-        return self._owner.try_exclusive()
+    def become_registrar(self) -> bool:
+        return self._registrar.try_exclusive()
 
     def others_serve(self) -> bool:
         """Give up the serving lock for good. Return True if another worker still holds it."""
@@ -168,7 +167,7 @@ class SharingWorker(Workers):
         return not is_alone
 
     def resign(self) -> None:
-        self._owner.release()
+        self._registrar.release()
 
     def close(self) -> None:
         """Close the file, and delete it if no other worker serves and the instance has ended."""
@@ -188,7 +187,7 @@ class SharingWorker(Workers):
             self._path.unlink()
 
     def _close_file(self) -> None:
-        for lock in (self._serving, self._owner):
+        for lock in (self._serving, self._registrar):
             lock.release()  # Windows releases the locks of a closed file only after a delay.
         os.close(self._file)
 

@@ -1,14 +1,14 @@
 """Runs one program as a child of ``waypost run``, and follows it until it has ended.
 
-``supervisor`` forks the process that starts the program, and ``child`` controls the program through
-it. ``windows`` takes the place of both on Windows.
+The ``waypost run`` process is the *wrapper*. It forks the *supervisor*, which starts the program,
+and stops it if the wrapper is killed. From a start to an end:
 
-For a service, ``program_server`` keeps track of the program's address, which ``address_finder``
-chooses among those from ``program_ports``. ``scan_schedule`` says when to look again. ``load``
-reads the queue of a model server for ``model_server``. ``mtls``, ``mtls_addresses``,
-``mtls_thread`` and ``local_checks`` put the inbound proxy in front.
-
-For a worker or a job, ``records`` reports the start and the end to the registry, and ``job_times``
-knows when a job should have ended. ``standing`` stops a deployed program that a later deploy has
-superseded, or whose machine is a copy. It also reports the mounts that the program has lost.
+1. For a deployed program, ``standing`` asks the registry whether it may run, and keeps asking.
+2. ``supervisor`` starts the program, and ``child`` controls it through the supervisor. ``windows``
+   takes the place of both on Windows.
+3. For a service, ``program_server`` follows the address that ``address_finder`` finds, and is the
+   server that ``_lifecycle`` registers. A hook may *state* that address in a message. A *scan*
+   lists the listening sockets of all the program's processes, and needs no hook. ``mtls`` puts the
+   inbound proxy in front.
+4. For a worker or a job, ``runs`` reports the start and the end of the process, which is one *run*.
 """

@@ -1,9 +1,5 @@
 """Finds the address on which the program of ``waypost run`` listens.
 
-There are two sources. A *hook*, which is Waypost's code inside the program's server library,
-*states* the address in a message. Not every program has a hook. A *scan* lists the listening
-sockets of all the program's processes.
-
 A port may have been *chosen* in advance: with ``--port``, or for a program in an application's
 file, with the key ``port`` or else with ``$PORT``. The instance is then registered with that port.
 The program may still listen on another one, behind a proxy or a port mapping, and this module
@@ -18,13 +14,6 @@ If no port is chosen, the address is guessed, in this order:
 5. The program's only open port, apart from those that serve Prometheus metrics.
 
 While a hook says that its server is starting, only the ports of that server count.
-
-Recognizes the ports on which a program serves only its Prometheus metrics.
-
-A library such as prometheus_client opens its port while the application is still loading, and
-responds to every path with the metrics and status 200. Callers would take that for a success.
-
-Lists and tests the ports of the program that ``waypost run`` has started.
 """
 
 import asyncio
@@ -146,19 +135,22 @@ async def _connect(port: int, host: str) -> tuple[asyncio.StreamReader, asyncio.
 
 
 def port_variable() -> int | None:
-    """Return the port in ``$PORT``, if the variable has one."""
     text = os.environ.get("PORT", "")
     is_port = text.isdecimal() and 0 < int(text) < 65536
     return int(text) if is_port else None
 
 
 def ports_text(ports: Iterable[int]) -> str:
-    """Format ports as a list for a message."""
     return ", ".join(str(port) for port in ports)
 
 
 class MetricsPorts:
-    """Asks each port once, so that the program gets one request however long the search takes."""
+    """Recognizes the ports on which a program serves only its Prometheus metrics.
+
+    A library such as prometheus_client opens its port while the application is still loading, and
+    responds to every path with the metrics and status 200. Callers would take that for a success.
+    Each port is asked once, so the program gets one request however long the search takes.
+    """
 
     def __init__(self) -> None:
         self._asked = set[int]()
@@ -205,8 +197,6 @@ async def _reads_metrics(reader: asyncio.StreamReader) -> bool:
 
 
 class Found(NamedTuple):
-    """The address on which the program listens."""
-
     address: Listening
     is_hidden: bool = False
     """Whether the port is open although scans do not find its socket, as with a container."""
@@ -283,7 +273,6 @@ class AddressFinder:
         return UNIX_ONLY if stated else f"{_NO_PORT} {_NO_PORT_FIX}"
 
     async def _without_metrics(self, addresses: set[Listening]) -> set[Listening]:
-        """Return the addresses that do not respond with metrics."""
         ports = {address.port for address in addresses}
         is_only_port = len(ports) == 1 and ports != self.metrics_ports.found
         # A port can respond only once it accepts. Of several ports, one may never do so.
@@ -403,7 +392,6 @@ def _may_be_tcp(address: Listening) -> bool:
 
 
 async def _is_here(host: str) -> bool:
-    """Return True if ``host`` is an address of this machine."""
     try:
         addresses = await server_names().resolve(host)
         return any(may_be_local(address) for address in addresses)

@@ -1,12 +1,8 @@
-"""Control of the program that ``waypost run -- CMD`` runs.
+"""The wrapper's control of its program, through the supervisor.
 
-The ``waypost run`` process, in which this code runs, is the *wrapper*. The program runs in its own
-process group, so Ctrl-C reaches it only when the wrapper forwards the signal after draining the
-instance. Once the program reads from the terminal, as a debugger does, its group becomes the
-foreground group and receives Ctrl-C directly.
-
-The program's parent is the supervisor (``waypost._supervisor.supervisor``), which terminates the
-program if the wrapper is killed.
+The program runs in its own process group, so Ctrl-C reaches it only when the wrapper forwards the
+signal after draining the instance. Once the program reads from the terminal, as a debugger does,
+its group becomes the foreground group and receives Ctrl-C directly.
 """
 
 import asyncio
@@ -189,7 +185,6 @@ class _SupervisedProgram:
         self._writer.close()
 
     def _pass_on(self, number: int) -> None:
-        """Forward a signal that this process has received."""
         self._forwarded.add(number)
         self.send(number)
 

@@ -16,6 +16,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._client.provider.check import Check, CheckDefinition, complete_checks
+from waypost._lifecycle.ready_port import text_response
 from waypost._os.terminal import warn
 from waypost._probes.dialing import PlainDialer
 from waypost._probes.probe import Probes
@@ -24,9 +25,9 @@ from waypost._proxy.inbound.program import CHECKS_PATH, Probe
 from waypost.model import Instance
 
 _STATUS_LINES: Final = {
-    "passing": b"200 OK",
-    "warning": b"429 Too Many Requests",
-    "critical": b"503 Service Unavailable",
+    "passing": "200 OK",
+    "warning": "429 Too Many Requests",
+    "critical": "503 Service Unavailable",
 }
 _MARGIN_MS: Final = 1_000
 """How much longer the local probe waits, so that the node sees a timeout as a timeout."""
@@ -102,7 +103,4 @@ def _http_response(result: ProbeResult) -> bytes:
     text = result.output
     if result.http_status:
         text = f"The program responded with {result.http_status}. {result.advice}".rstrip()
-
-    body = text.encode()
-    head = b"HTTP/1.1 %s\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
-    return head % (_STATUS_LINES[result.status], len(body)) + body
+    return text_response(_STATUS_LINES[result.status], text)

@@ -1,11 +1,7 @@
-"""The parts of ``waypost run`` that differ for a model server, such as vLLM or llama.cpp.
+"""The parts of ``waypost run`` that differ for llama.cpp, vLLM and SGLang.
 
-Such a server publishes metrics. They show when it has loaded its model, and how many requests it is
-working on.
-
-Reads the requests in flight from the Prometheus metrics of llama.cpp, vLLM or SGLang.
-
-A failure to read the metrics never counts as zero load.
+The Prometheus metrics of such a server show when it has loaded its model, and how many requests it
+is working on. A failure to read them never counts as zero load.
 """
 
 import asyncio
@@ -16,7 +12,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-import waypost
 from waypost._client.core import ClientCore
 from waypost._client.provider.registration import Registration
 from waypost._client.registry import Registry
@@ -60,31 +55,28 @@ def open_requests(metrics: str) -> float | None:
 
 
 class _Reading(NamedTuple):
-    """The result of one request for the metrics."""
-
     in_flight: float | None
     """The number of requests in flight, or None if it could not be read."""
     status: int | None
     """The HTTP status, or None if there was no response."""
 
 
-class ModelMetrics:
-    """The metrics of a model server.
+class ModelServer:
+    """Uses a model server's metrics during its start, while it serves, and during its stop."""
 
-    Attributes:
-        last_count: The latest number of requests that could be read, if any.
-    """
-
-    def __init__(self, url: str, address: Callable[[], Listening]) -> None:
-        """Store the URL, which may be a path at the server's address."""
+    def __init__(self, url: str) -> None:
+        """Store the URL of the metrics, which may be a path at the server's address."""
         self._url = url
-        self._address = address
-        self.last_count: float | None = None
+        self._address = Listening("", 0)
+        self.reporting: asyncio.Task[None] | None = None
+        self._last_count: float | None = None
+        """The latest number of requests that could be read, if any."""
         self._problem = ""
         """The latest problem that was printed."""
 
-    async def wait_until_loaded(self) -> None:
+    async def wait_until_loaded(self, address: Listening) -> None:
         """Wait while the metrics have status 503, which llama.cpp sends until it has its model."""
+        self._address = address
         async with _client() as client:
             while True:
                 reading = await self._scrape(client, is_starting=True)
@@ -92,7 +84,14 @@ class ModelMetrics:
                     return
                 await asyncio.sleep(SCRAPE_S)
 
-    async def report(self, registry: waypost.Registry, registration: waypost.Registration) -> None:
+    def report_to(self, core: ClientCore, registration: Registration) -> None:
+        """Start reporting the load for a registration, instead of any earlier one."""
+        if self.reporting is not None:
+            self.reporting.cancel()
+        report = partial(self._report, Registry(core), registration)
+        self.reporting = start_task("load report", report)
+
+    async def _report(self, registry: Registry, registration: Registration) -> None:
         """Report the load to the registry until canceled."""
         latest: LoadReport | None = None
         async with asyncio.TaskGroup() as tasks, _client() as client:
@@ -101,18 +100,37 @@ class ModelMetrics:
                 count, _ = await self._scrape(client)
                 if count is None:
                     # Estimate the load from the server's connections and the previous reading.
-                    requests = Connections().requests(self._address()) or ()
-                    count = max(self.last_count or 0, len(requests))
+                    requests = Connections().requests(self._address) or ()
+                    count = max(self._last_count or 0, len(requests))
 
                 instance = registration.instance
                 latest = LoadReport(instance.service, instance.id, open=count)
                 await asyncio.sleep(SCRAPE_S)
 
-    async def count(self) -> float | None:
-        """Return the number of requests in flight, or None if it cannot be read."""
+    async def requests(
+        self, visible_requests: Callable[[], Awaitable[list[InFlight] | None]]
+    ) -> list[InFlight] | None:
+        """Return the requests in flight during a stop, or None if they are unknown.
+
+        ``visible_requests`` returns the same without the metrics, as for an ordinary server.
+        """
+        if self.reporting is not None:
+            await cancel_and_wait(self.reporting)
+
         async with _client() as client:  # Close the connection, so that it is not counted.
-            reading = await self._scrape(client)
-            return reading.in_flight
+            count, _ = await self._scrape(client)
+        has_stopped_responding = count is None and self._last_count is not None
+        if count or has_stopped_responding:
+            # The caller asks again soon, so pause to keep the usual interval between readings.
+            await asyncio.sleep(SCRAPE_S)
+            # The metrics give no details of the requests, so one entry stands for all.
+            return [InFlight(age_s=inf)]
+
+        # The metrics omit a request that is being parsed, and a response that is not sent yet.
+        requests = await visible_requests()
+        if requests is None and count == 0:  # The metrics are the only evidence.
+            return []
+        return requests
 
     async def _scrape(self, client: "httpx2.AsyncClient", is_starting: bool = False) -> _Reading:
         """Read the metrics, and print any problem. During the start, print only a status 503."""
@@ -129,7 +147,7 @@ class ModelMetrics:
         status = response.status_code
         count = open_requests(response.text) if response.is_success else None
         if count is not None:
-            self.last_count = count
+            self._last_count = count
         elif status == 503 or not is_starting:
             self._warn_once(_response_problem(url, status, is_starting))
         return _Reading(count, status)
@@ -139,7 +157,7 @@ class ModelMetrics:
         if not self._url.startswith("/"):
             return self._url
 
-        address = self._address()
+        address = self._address
         return f"http://{join_host_port(address.host or 'localhost', address.port)}{self._url}"
 
     def _warn_once(self, problem: str) -> None:
@@ -175,50 +193,3 @@ def _client() -> "httpx2.AsyncClient":
         trust_env=False,
         follow_redirects=True,
     )
-
-
-class ModelServer:
-    """Uses a model server's metrics during its start, while it serves, and during its stop."""
-
-    def __init__(self, metrics_url: str) -> None:
-        self._address = Listening("", 0)
-        """The server's address, which ``wait_until_loaded`` sets."""
-        self._metrics = ModelMetrics(metrics_url, lambda: self._address)
-        self.reporting: asyncio.Task[None] | None = None
-        """The task that sends the server's load to the registry."""
-
-    async def wait_until_loaded(self, address: Listening) -> None:
-        """Wait until the server at an address has loaded its model."""
-        self._address = address
-        await self._metrics.wait_until_loaded()
-
-    def report_to(self, core: ClientCore, registration: Registration) -> None:
-        """Start reporting the load for a registration, instead of any earlier one."""
-        if self.reporting is not None:
-            self.reporting.cancel()
-        report = partial(self._metrics.report, Registry(core), registration)
-        self.reporting = start_task("load report", report)
-
-    async def requests(
-        self, visible_requests: Callable[[], Awaitable[list[InFlight] | None]]
-    ) -> list[InFlight] | None:
-        """Return the requests in flight during a stop, or None if they are unknown.
-
-        ``visible_requests`` returns the same without the metrics, as for an ordinary server.
-        """
-        if self.reporting is not None:
-            await cancel_and_wait(self.reporting)
-
-        count = await self._metrics.count()
-        has_stopped_responding = count is None and self._metrics.last_count is not None
-        if count or has_stopped_responding:
-            # The caller asks again soon, so pause to keep the usual interval between readings.
-            await asyncio.sleep(SCRAPE_S)
-            # The metrics give no details of the requests, so one entry stands for all.
-            return [InFlight(age_s=inf)]
-
-        # The metrics omit a request that is being parsed, and a response that is not sent yet.
-        requests = await visible_requests()
-        if requests is None and count == 0:  # The metrics are the only evidence.
-            return []
-        return requests

@@ -1,23 +1,15 @@
 """Puts the inbound proxy in front of the program of ``waypost run --mtls``.
 
-The program listens on loopback. Callers connect to the proxy with mutual TLS, and the proxy
-forwards their requests to the program. The instance is registered with the proxy's address.
+    caller ── mutual TLS ──> inbound proxy ── plaintext ──> program on loopback
+
+The instance is registered with the proxy's address. A *bypass* is a port of the program that other
+machines can reach directly, without mutual TLS.
 
 The proxy listens only while the program does and a certificate exists. Otherwise, a caller that has
 not heard of a stop would send requests that nobody receives.
 
-The addresses on both sides of the inbound proxy of ``waypost run --mtls``.
-
-    caller ── mutual TLS ──> inbound proxy ── plaintext ──> program
-
-``ProxyPort`` opens the socket to which callers connect. A *route* is the source address and the
-destination with which the proxy connects to the program. A *bypass* is a port of the program that
-other machines can reach directly, without mutual TLS.
-
-Runs the inbound proxy of ``waypost run --mtls`` on a thread of its own.
-
-The proxy also has its own registry client. A flood of TLS handshakes therefore cannot delay the
-main thread, which renews the instance's lease.
+The proxy has its own thread and its own registry client. A flood of TLS handshakes therefore cannot
+delay the main thread, which renews the instance's lease.
 """
 
 import asyncio
@@ -39,6 +31,7 @@ from waypost._client.settings.options import connect_options
 from waypost._lifecycle.connections import is_closed
 from waypost._lifecycle.settings import InstanceSettings
 from waypost._lifecycle.sockets import Listening
+from waypost._net.backoff import Backoff
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_names import address_family, is_ip_address
 from waypost._net.host_port import join_host_port
@@ -69,12 +62,12 @@ _T = TypeVar("_T")
 
 _LOOK_S: Final = 0.5
 """How often to check that the program still listens."""
-_SCAN_S_MAX: Final = 60.0
-"""The longest time between two searches for unprotected ports. Each one reads all processes."""
+_SCANS: Final = Backoff(base_ms=500, cap_ms=60_000)
+"""The pauses between the searches for bypasses. They grow, as each reads all processes."""
 
 
 class ProxyPort:
-    """Chooses the port on which the proxy listens."""
+    """Opens the socket to which callers connect."""
 
     def __init__(self, port: int | None) -> None:
         """Take the value of ``--mtls-port``. None means the same number as the program's port."""
@@ -215,7 +208,6 @@ class ProxyThread:
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 
     def call_soon(self, callback: Callable[[], object]) -> None:
-        """Run a callback on the proxy's thread, without waiting for it."""
         self._loop.call_soon_threadsafe(callback)
 
     async def open(self, settings: InstanceSettings) -> Inbound:
@@ -369,18 +361,17 @@ class ProtectedServer(ProgramServer):
             await wait_for_event(self._wake, _LOOK_S)
 
         loop = asyncio.get_running_loop()
-        scan_pause_s = _LOOK_S
+        scans = 0
         next_scan_s = 0.0
         try:
             core, proxy = await self._thread.open(self.settings)
             while True:
-                # The search for unprotected ports is slow, so the pauses between searches double.
                 if loop.time() >= next_scan_s or not self.is_registrable:
                     await report_bypasses(
                         self.listening, proxy, may_be_bypassed=self._may_be_bypassed
                     )
-                    next_scan_s = loop.time() + scan_pause_s
-                    scan_pause_s = min(2 * scan_pause_s, _SCAN_S_MAX)
+                    scans += 1
+                    next_scan_s = loop.time() + _SCANS.wait_ms(scans, jitter=1) / 1000
 
                 is_open = self._is_deployed and not is_private(int(os.environ["PORT"]))
                 proxy.authorizer.is_open_to_neighbors = is_open
@@ -416,7 +407,6 @@ class ProtectedServer(ProgramServer):
         self._update_authorizer(proxy)
 
     def _update_authorizer(self, proxy: InboundProxy) -> None:
-        """Give the proxy's authorizer the id and incarnation of the registered instance."""
         if self._registration is None:
             return
 

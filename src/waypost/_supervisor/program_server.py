@@ -1,13 +1,7 @@
 """Keeps track of the address on which the program of ``waypost run`` serves.
 
-The address has two sources. A *hook*, which is Waypost's code inside the program's server library,
-*states* it in a message. A *scan* lists the listening sockets of all the program's processes, and
-also works for a program without a hook. The user may also have *chosen* a port, as with ``--port``.
-
-``AddressFinder`` makes one attempt to derive the address from these facts. This module repeats the
-attempts, and notices when the result has become outdated.
-
-Decides when to list the sockets of a running program again, which reads all its processes.
+``AddressFinder`` makes one attempt to find the address. This module repeats the attempts, and
+notices when the result has become outdated.
 """
 
 import asyncio
@@ -24,6 +18,7 @@ from waypost._lifecycle.messages import InFlight
 from waypost._lifecycle.observed import ObservedServer
 from waypost._lifecycle.settings import STARTING, WARN_S, InstanceSettings
 from waypost._lifecycle.sockets import Listening
+from waypost._net.backoff import Backoff
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._os.terminal import warn
 from waypost._protocol.instance_address import PLACEHOLDER_PORT
@@ -39,8 +34,8 @@ from waypost._supervisor.address_finder import (
 from waypost._supervisor.model_server import ModelServer
 from waypost.errors import WaypostError
 
-_FIRST_PAUSE_S: Final = 2.0
-_PAUSE_S_MAX: Final = 60.0
+_SCANS: Final = Backoff(base_ms=2_000, cap_ms=60_000)
+"""The pauses between the scans of a running program. They grow, as each reads all processes."""
 
 _WATCH_S: Final = 2.0
 """How often to check that a server without a hook still listens, which is cheap."""
@@ -56,43 +51,11 @@ _OTHER_PORTS_MAX: Final = 10
 """The number of other ports to name, which keeps the metadata short."""
 
 
-class ScanSchedule:
-    """The times of repeated scans. Scans are slow, so each pause is twice the previous one.
-
-    A scan is also due as soon as the awaited port opens. Testing one port is cheap, but only a scan
-    shows whether that port is the program's.
-    """
-
-    def __init__(self, awaited_port: int | None) -> None:
-        self._awaited_port = awaited_port
-        self._was_port_open = False
-        self._pause_s = _FIRST_PAUSE_S
-        self._due_s = 0.0  # The first scan is due at once.
-
-    def is_due(self) -> bool:
-        return self._has_port_opened() or monotonic() >= self._due_s
-
-    def plan_next(self) -> None:
-        self._due_s = monotonic() + self._pause_s
-        self._pause_s = min(2 * self._pause_s, _PAUSE_S_MAX)
-
-    def _has_port_opened(self) -> bool:
-        """Test the awaited port, and return True if it has opened since the previous test."""
-        if self._awaited_port is None:
-            return False
-
-        was_open = self._was_port_open
-        self._was_port_open = not is_closed(Listening("", self._awaited_port))
-        return self._was_port_open and not was_open
-
-
 class _Clues(NamedTuple):
     """The facts on which a search is based. The search starts again when they change."""
 
     stated: Listening | None
-    """The address that a hook has stated."""
     port: int | None
-    """The port that the user has chosen."""
     is_starting: bool
     """Whether a server with a hook is starting, and has not stated its address yet."""
 
@@ -143,7 +106,7 @@ class ProgramServer(ObservedServer):
         self._model_server = ModelServer(load_from) if load_from else None
         """Present if the program serves a model, as vLLM does, and has metrics at ``load_from``."""
         # The metrics of a model server replace the load that a hook has measured.
-        self._forwarder.sends_load = self._model_server is None
+        self._sends_load = self._model_server is None
 
     async def watch(self) -> None:
         self.update()
@@ -261,15 +224,26 @@ class ProgramServer(ObservedServer):
         needs_scans = found.is_hidden or not is_certain
         can_detect_close = not is_closed(current)
         better_port = clues.port or port_variable()
-        scans = ScanSchedule(awaited_port=better_port)
+        was_better_open = False
+        scans = 0
+        next_scan_s = 0.0
 
         while True:
             await asyncio.sleep(_WATCH_S)
             if can_detect_close and is_closed(current):
                 return
 
-            if needs_scans and scans.is_due():
-                scans.plan_next()
+            if not needs_scans:
+                continue
+
+            # Testing one port is cheap, but only a scan shows whether that port is the program's.
+            is_better_open = better_port is not None and not is_closed(Listening("", better_port))
+            has_better_opened = is_better_open and not was_better_open
+            was_better_open = is_better_open
+
+            if has_better_opened or monotonic() >= next_scan_s:
+                scans += 1
+                next_scan_s = monotonic() + _SCANS.wait_ms(scans, jitter=1) / 1000
                 addresses = await self._finder.open_addresses(clues.stated)
                 ports = {address.port for address in addresses}
 

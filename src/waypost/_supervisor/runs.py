@@ -1,14 +1,9 @@
-"""Tell the registry that a worker or a job runs, and how it has ended.
+"""Tells the registry that a worker or a job runs and how it has ended, and times a job out.
 
-An application's file can declare programs that serve no requests. A *worker* runs until it is
-stopped, and a *job* runs to completion. The registry keeps a *record* of each run.
-
-The record of a running program names a session, which expires unless this process stays in contact.
-The registry thus notices a killed ``waypost run`` or a dead machine, as it does for an instance.
+A run in progress names a session, which expires unless this process stays in contact. The registry
+thus notices a killed ``waypost run`` or a dead machine, as it does for an instance.
 
 Invariant: No error of the registry reaches the caller, and no outage delays the program's start.
-
-The two times by which a job should have ended: its ``timeout``, and its next scheduled run.
 """
 
 import asyncio
@@ -64,11 +59,11 @@ PATIENCE_S: Final = 1.0
 LEASE_MS: Final = 8_000
 """The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s."""
 REVIEW_S: Final = 10.0
-"""How often a running program checks that the registry has its record.
+"""How often a running program checks that the registry has its run.
 
-The registry refuses the record until 'waypost apply' has declared the program, which may happen
-after the start. The interval is shorter than the registry's grace, so the record then arrives
-before the registry would report the worker as missing.
+The registry refuses the run until 'waypost apply' has declared the program, which may happen after
+the start. The interval is shorter than the registry's grace, so the run then arrives before the
+registry would report the worker as missing.
 """
 RETRY_S: Final = 1.0
 """The pause after a temporary error, which leaves several attempts within the lease."""
@@ -125,18 +120,16 @@ def seconds_until_next_run(schedule: str) -> float | None:
 
 
 class _Link(NamedTuple):
-    """The channel to the registry, and the sender of its writes."""
-
     channel: Channel
     writes: WriteSender
 
 
 class Recorder:
-    """Keeps the record of one process, from its start to its end.
+    """Reports one run, from its start to its end.
 
     ``open`` creates ``_link``, which stays None if there is no registry to tell. The channel then
-    calls ``connected`` for each new connection, which starts ``_task`` to keep the program recorded
-    as running. ``end`` cancels that task, and writes the final record.
+    calls ``connected`` for each new connection, which starts ``_task`` to keep the run in the
+    registry. ``end`` cancels that task, and writes how the run has ended.
     """
 
     def __init__(
@@ -147,7 +140,7 @@ class Recorder:
         due_in_s: float | None = None,
         confirmation: Path | None = None,
     ) -> None:
-        """Prepare the record of a worker or a job, with the options of ``waypost run``.
+        """Prepare the run of a worker or a job, with the options of ``waypost run``.
 
         ``due_in_s`` is the time until the next run of a job with a schedule. ``confirmation`` is
         the file of a deployed program, which names its machine.
@@ -166,7 +159,6 @@ class Recorder:
 
         self._has_warned = False
         self._is_stopping = False
-        """Whether the program was asked to stop."""
         self._has_ended = False
         """Whether ``end`` has begun, after which the program is never recorded as running."""
         self._task: asyncio.Task[None] | None = None
@@ -276,7 +268,6 @@ class Recorder:
         writes.close()
 
     def connected(self, connection: NodeConnection) -> None:
-        """Record the program on a new connection."""
         assert self._link is not None
         if self._namespace is None:
             self._namespace = connection.welcome.namespace
@@ -290,13 +281,12 @@ class Recorder:
             self._task = asyncio.create_task(self._keep_recorded(connection, writes))
 
     def disconnected(self) -> None:
-        """Stop recording until the next connection."""
         assert self._link is not None
         self._cancel_task()
         self._link.writes.disconnected()
 
     async def _keep_recorded(self, connection: NodeConnection, writes: WriteSender) -> None:
-        """Attach the session, and write the record whenever the registry lacks it."""
+        """Attach the session, and write the run whenever the registry lacks it."""
         is_attached = False
         has_tried = False
 
@@ -309,9 +299,9 @@ class Recorder:
 
                 # Even a refused write takes an entry in the registry's log. After the first
                 # attempt, the task therefore reads first, and writes only if that can succeed.
-                if not has_tried or await self._lacks_record(connection):
+                if not has_tried or await self._lacks_run(connection):
                     has_tried = True
-                    await _write(writes, self._running_record())
+                    await _write(writes, self._running())
             except WaypostError as error:
                 if error.retryable:
                     pause_s = RETRY_S
@@ -320,7 +310,7 @@ class Recorder:
 
             await asyncio.sleep(pause_s)
 
-    def _running_record(self) -> RecordRun:
+    def _running(self) -> RecordRun:
         run = replace(self._run, session=self._session)
         if self._due_in_s is None:
             return run
@@ -330,18 +320,17 @@ class Recorder:
         return replace(run, due_in_ms=max(0, remaining_ms))
 
     async def _attach(self, connection: NodeConnection) -> None:
-        """Attach the session that the record names to a connection."""
         attach = provider_wire.AttachSession(self._session, ttl_ms=LEASE_MS, grace_ms=LEASE_MS // 4)
         body = await connection.request(wire.ATTACH, wire.encode(attach))
         _raise_if_refused(provider_wire.decode_attached(body).outcomes[0])
 
-    async def _lacks_record(self, connection: NodeConnection) -> bool:
-        """Return True if the registry has no record of this process, and would accept one."""
+    async def _lacks_run(self, connection: NodeConnection) -> bool:
+        """Return True if the registry lacks this run, and would accept it."""
         request = wire.encode(wire.Inspect("programs", self._run.service))
         body = wire.decode_bytes(await connection.request(wire.INSPECT, request))
 
         # The list is empty until 'waypost apply' has declared the program. The registry would
-        # refuse the record until then, so the result is False.
+        # refuse the run until then, so the result is False.
         for program in msgspec.json.decode(body, type=ProgramList).programs:
             running_ids = [run.id for run in program.runs if run.state == "running"]
             has_room = program.running < REPLICAS_MAX
@@ -387,7 +376,6 @@ def _hide_info_logs_of_this_thread() -> None:
 
 
 async def _write(writes: WriteSender, run: RecordRun) -> None:
-    """Write a record, and raise ``Rejected`` if the registry refuses it."""
     result = await writes.write(run, TIMEOUT_S)
     _raise_if_refused(result.outcome)
 

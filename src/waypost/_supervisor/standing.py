@@ -1,4 +1,4 @@
-"""Keep a deployed program from running once a later deploy has superseded it.
+"""Keeps a deployed program from running once a later deploy has superseded it.
 
 The deploy writes a ``Confirmation`` to a file before the program's first start, and replaces
 the file when it confirms the version again. Nothing stops a program that has no such file.
@@ -6,17 +6,16 @@ the file when it confirms the version again. Nothing stops a program that has no
 The program asks the registry for its *standing*: whether a later deploy forbids it to run with this
 confirmation. It asks all nodes, because the nearest one may be stale. A stale node cannot invent a
 later deploy, so "stop" counts from any node. "Go" counts only from a *fresh* node, which has caught
-up with the others. A "stop" is called a *verdict*. It is final for the confirmation that was asked
-about, and says nothing about another one.
+up with the others. A "stop" is final for the confirmation that was asked about, and says nothing
+about another one.
 
 A machine that boots from a copy of the disk has the same confirmation. It is kept from running the
 program if both its name and its id differ (``is_copy``). If only one differs, it could also be the
 confirmed machine, and is stopped only once it has seen the original alive (``_lifecycle.claim``).
 
-Finds the volumes and temporary paths that a deployed program has lost.
-
-Its unit mounts a folder at each of those paths. Linux detaches such a mount if the mount point is
-deleted outside the unit, as by ``rsync --delete``, and moves it if the mount point is renamed.
+The requests also name the volumes and temporary paths that the program has lost. Its unit mounts a
+folder at each of them. Linux detaches such a mount if the mount point is deleted outside the unit,
+as by ``rsync --delete``, and moves it if the mount point is renamed.
 """
 
 import asyncio
@@ -115,7 +114,7 @@ def _mount_points(table: Path) -> dict[str, bool]:
     return points
 
 
-class _Verdict(msgspec.Struct, frozen=True):
+class _StopOrder(msgspec.Struct, frozen=True):
     """A node's statement that a program must stop."""
 
     confirmation: Confirmation
@@ -144,8 +143,8 @@ class _Original(msgspec.Struct, frozen=True):
 
 
 _T = TypeVar("_T")
-_Reason = TypeVar("_Reason", _Verdict, _Original)
-_CACHE_FILES: Final = {_Verdict: "superseded.json", _Original: "original.json"}
+_Reason = TypeVar("_Reason", _StopOrder, _Original)
+_CACHE_FILES: Final = {_StopOrder: "superseded.json", _Original: "original.json"}
 
 
 class _Inquiry:
@@ -162,7 +161,7 @@ class _Inquiry:
         self._tasks: list[asyncio.Task[None]] = []
         self._decided = asyncio.Event()
         """Set once any node has said "stop", or a fresh node has said "go"."""
-        self.verdict: _Verdict | None = None
+        self.order: _StopOrder | None = None
         """The latest "stop" of a node, or None if there was none."""
 
     def __enter__(self) -> Self:
@@ -232,7 +231,7 @@ class _Inquiry:
 
         standing = decode_standing(body)
         if standing.supersession is not None:
-            self.verdict = _Verdict(self._own, standing.supersession)
+            self.order = _StopOrder(self._own, standing.supersession)
         if standing.supersession is not None or standing.is_fresh:
             self._decided.set()
 
@@ -305,12 +304,12 @@ async def may_start(path: Path, server: str, *, is_job: bool) -> bool:
             if _read(path, Confirmation) != own:  # A deploy has changed the file meanwhile.
                 continue
 
-            verdict = inquiry.verdict or _remembered(_Verdict, own)
-            if verdict is None:  # The program also starts if no node has responded.
+            order = inquiry.order or _remembered(_StopOrder, own)
+            if order is None:  # The program also starts if no node has responded.
                 return True
 
-            _remember(verdict)
-            warn(verdict.text)
+            _remember(order)
+            warn(order.text)
             if is_job:
                 return False
 
@@ -352,8 +351,8 @@ def confirmed_host(path: Path | None) -> str:
     return own.machine
 
 
-async def _until_superseded(path: Path, server: str, lost_paths: LostPaths) -> _Verdict:
-    """Wait for a verdict against the confirmation in the file, and return it.
+async def _until_superseded(path: Path, server: str, lost_paths: LostPaths) -> _StopOrder:
+    """Wait until a node orders the stop of the confirmation in the file, and return that order.
 
     Whenever a deploy replaces the file, the inquiry starts again with the new confirmation.
     """
@@ -365,8 +364,8 @@ async def _until_superseded(path: Path, server: str, lost_paths: LostPaths) -> _
 
         with _Inquiry(own, server, wants_fresh=False, lost_paths=lost_paths) as inquiry:
             while _read(path, Confirmation) == own:
-                if inquiry.verdict is not None:
-                    return inquiry.verdict
+                if inquiry.order is not None:
+                    return inquiry.order
                 await inquiry.wait(STANDING_INTERVAL_S)
 
 
@@ -376,7 +375,7 @@ class StandingGuard:
     Its requests also tell the nodes which paths the program has lost.
 
     A deploy often stops the same program through systemd at about the same time. A second stop
-    signal would skip the drain, so the verdict and the first signal together count as one.
+    signal would skip the drain, so the order and the first signal together count as one.
     """
 
     def __init__(
@@ -387,7 +386,7 @@ class StandingGuard:
         self._server = server
         self._stop_s = stop_s
         self._lost_paths = lost_paths
-        self._reasons = asyncio.Queue[_Verdict | _Original]()
+        self._reasons = asyncio.Queue[_StopOrder | _Original]()
         """The reasons to stop the program, of which the first one counts."""
         self._is_stopping = False
         """Whether this guard has begun to stop the program."""
@@ -403,7 +402,7 @@ class StandingGuard:
 
     def watch(self, program: Program, stop: Stop) -> Stop:
         """Start asking, and return the handler for the stop signals."""
-        asking = asyncio.create_task(self._await_verdict())
+        asking = asyncio.create_task(self._await_order())
         stopping = asyncio.create_task(self._stop_for_reason(program, stop))
         program.ended.add_done_callback(lambda _: asking.cancel())
         program.ended.add_done_callback(lambda _: stopping.cancel())
@@ -424,10 +423,10 @@ class StandingGuard:
             _remember(original)
             self._reasons.put_nowait(original)
 
-    async def _await_verdict(self) -> None:
-        verdict = await _until_superseded(self._path, self._server, self._lost_paths)
-        _remember(verdict)
-        self._reasons.put_nowait(verdict)
+    async def _await_order(self) -> None:
+        order = await _until_superseded(self._path, self._server, self._lost_paths)
+        _remember(order)
+        self._reasons.put_nowait(order)
 
     async def _stop_for_reason(self, program: Program, stop: Stop) -> None:
         reason = await self._reasons.get()
@@ -443,7 +442,7 @@ class StandingGuard:
 
 
 def kill_overdue(program: Program) -> None:
-    """Kill a program that has had its time to stop, and keep the reason for its record."""
+    """Kill a program that has had its time to stop, and keep the reason for its run."""
     program.why_killed = KILLED_AT_STOP
     program.kill()
     warn(f"The program {program.why_killed}.")
@@ -457,13 +456,13 @@ def _read(path: Path, kind: type[_T]) -> _T | None:
         return None
 
 
-def _cache_file(kind: type[_Verdict | _Original]) -> Path | None:
+def _cache_file(kind: type[_StopOrder | _Original]) -> Path | None:
     """Return the file that keeps the latest reason of one kind for the next start."""
     directory = unit_directory()
     return directory / _CACHE_FILES[kind] if directory else None
 
 
-def _remember(reason: _Verdict | _Original) -> None:
+def _remember(reason: _StopOrder | _Original) -> None:
     if file := _cache_file(type(reason)):
         with suppress(OSError):
             replace_cache_file(file, msgspec.json.encode(reason))

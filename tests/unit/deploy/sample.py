@@ -131,7 +131,7 @@ def _stop_report_on_m2(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
     cache = fleet.m2.root / "var/cache/shop-report"
     cache.mkdir(parents=True)
     monkeypatch.setenv("CACHE_DIRECTORY", str(cache))
-    standing._remember(standing._Verdict(confirmation, "left out"))
+    standing._remember(standing._StopOrder(confirmation, "left out"))
 
 
 def _write_sample(sample: Path) -> None:

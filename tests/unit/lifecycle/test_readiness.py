@@ -178,10 +178,10 @@ async def test_replica_that_stops_during_a_handover_deregisters(
     async with running_server() as node:
         async with hooked_server(node.native_address, grace=10) as first:
             await wait_until(first.is_ready, "the first replica is ready")
-        monkeypatch.setattr(workers, "become_owner", lambda: False)
+        monkeypatch.setattr(workers, "become_registrar", lambda: False)
         async with hooked_server(node.native_address) as last:
-            monkeypatch.setattr(workers, "become_owner", lambda: last._is_leaving)
-            await wait_until(lambda: last._ownership, "the last replica has joined")
+            monkeypatch.setattr(workers, "become_registrar", lambda: last._is_leaving)
+            await wait_until(lambda: last._election, "the last replica has joined")
 
         assert not node.node.catalog.service("orders")
 

@@ -18,7 +18,7 @@ import os, pathlib, sys
 from waypost._lifecycle.workers import SharedInstance, SharingWorker
 
 worker = SharingWorker(pathlib.Path(sys.argv[1]))
-assert worker.become_owner()
+assert worker.become_registrar()
 worker.note(SharedInstance("web-1", 7, os.getpid()))
 print("registered", flush=True)
 sys.stdin.read()
@@ -42,11 +42,11 @@ def test_worker_takes_over_the_instance_of_a_killed_owner(path: Path, owner: Pro
     instance = worker.read()
     assert instance is not None
     assert (instance.id, instance.incarnation) == ("web-1", 7)
-    assert not worker.become_owner()
+    assert not worker.become_registrar()
 
     owner.kill()
 
-    assert worker.become_owner()
+    assert worker.become_registrar()
     assert worker.read() == instance
     assert not worker.others_serve()
     worker.close()

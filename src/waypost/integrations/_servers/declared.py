@@ -14,7 +14,7 @@ import sys
 from functools import partial
 from typing import Any, Final
 
-from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.channel import parent_registrars
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.observer import Observer, stop_signal
 from waypost._lifecycle.settings import WARN_S, given, hook_key, read_variables
@@ -94,7 +94,9 @@ class AppHook(Hook):
             return
 
         patch_servers()
-        if hook_key(name) in parent_owners:  # A parent such as ``waypost run`` registers the name.
+        if (
+            hook_key(name) in parent_registrars
+        ):  # A parent such as ``waypost run`` registers the name.
             self._observer = Observer(self, library=_UNKNOWN_LIBRARY, phase="imported")
             return
 

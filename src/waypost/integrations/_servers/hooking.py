@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, Final, NamedTuple, cast
 
-from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.channel import parent_registrars
 from waypost._lifecycle.hook import Hook, hooks_in
 from waypost._lifecycle.messages import State
 from waypost._lifecycle.observer import CallSoon, Link, Observer, leave_all, observers
@@ -78,7 +78,7 @@ def _new_automatic_hook(name: str, library: str) -> Hook | None:
 
     # A process may run several servers. They may all get a hook if something chooses among them
     # later: either a parent process that registers the service, or the option ``port``.
-    allows_several_servers = service in parent_owners or "port" in options
+    allows_several_servers = service in parent_registrars or "port" in options
     if not allows_several_servers:
         if declared_elsewhere:
             return None
@@ -178,7 +178,7 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
     The command would otherwise register a port that the import opens, such as one for metrics.
     """
     links: list[Link] = []
-    for name, owner in parent_owners.items():
+    for name, owner in parent_registrars.items():
         with suppress(OSError):  # The observers report the error.
             link = Link(owner)
             links.append(link)
@@ -218,7 +218,9 @@ async def leave_async(leaving: Iterable[Observer], *, drain: bool) -> None:
 
     An instance whose owner is a parent process is left to that parent.
     """
-    owning = [observer for observer in leaving if hook_key(observer.hook.name) not in parent_owners]
+    owning = [
+        observer for observer in leaving if hook_key(observer.hook.name) not in parent_registrars
+    ]
     if not owning:
         return
 

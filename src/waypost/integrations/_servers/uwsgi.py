@@ -13,7 +13,7 @@ import signal
 from functools import partial
 from typing import Any, Final
 
-from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.channel import parent_registrars
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.observer import Observer, leave_all, observers
 from waypost._lifecycle.settings import hook_key
@@ -89,7 +89,7 @@ def _check_configuration(uwsgi: Any, hook: Hook) -> None:
         )
 
     # The server registers the instance itself, unless a parent such as ``waypost run`` does.
-    is_owner = hook_key(hook.name) not in parent_owners
+    is_owner = hook_key(hook.name) not in parent_registrars
     if is_owner and _values(uwsgi, *_HTTP_ROUTERS) and not _stops_gracefully(uwsgi):
         raise SystemExit(
             "uWSGI would kill its HTTP router before Waypost can drain the instance. Replace "

@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from waypost._client.settings.variables import VERSION_VARIABLE
-from waypost._lifecycle.channel import parent_owners
+from waypost._lifecycle.channel import parent_registrars
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
 from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi, is_callable_with
@@ -97,7 +97,9 @@ def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
         settings.append(hook.settings)
 
     by_service = {hook_key(instance.name): instance for instance in settings}
-    unowned = [instance for service, instance in by_service.items() if service not in parent_owners]
+    unowned = [
+        instance for service, instance in by_service.items() if service not in parent_registrars
+    ]
     if unowned:
         _own_in_master(arbiter, unowned)
 
@@ -108,13 +110,16 @@ def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
 
 def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
     """Make the master own the instances, and drain them before it stops."""
-    from waypost._lifecycle.election import Owner
+    from waypost._lifecycle.election import EmbeddedRegistrar
     from waypost._lifecycle.workers import SoleWorker
 
     # ``SoleWorker`` means that no other process competes for the ownership of the instance.
-    owners = {hook_key(instance.name): Owner.start(instance, SoleWorker()) for instance in settings}
+    owners = {
+        hook_key(instance.name): EmbeddedRegistrar.start(instance, SoleWorker())
+        for instance in settings
+    }
     # The workers are forked later. They inherit this dictionary, and find their owner in it.
-    parent_owners.update({service: owner.address for service, owner in owners.items()})
+    parent_registrars.update({service: owner.address for service, owner in owners.items()})
 
     def drain() -> None:
         """Drain all instances in parallel."""
