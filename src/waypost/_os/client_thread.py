@@ -5,9 +5,7 @@ blocking and asyncio callers submit their work to this loop.
 
 The thread runs while any client is open, and clients that are still open at exit are closed
 automatically. The thread does not survive a fork. In the child, inherited clients raise
-``Unavailable``, and opening a new client starts a new thread.
-
-Opens a client on first use, and again in each forked child.
+``Unavailable``, and opening a new client starts a new thread. ``ForkSafeClient`` does that itself.
 """
 
 import asyncio
@@ -62,7 +60,6 @@ class ClientLoop:
 
     @property
     def is_here(self) -> bool:
-        """Whether the caller is running on this loop."""
         try:
             return asyncio.get_running_loop() is self.loop
         except RuntimeError:  # This thread has no running loop.
@@ -156,14 +153,11 @@ def _start(coroutine: Coroutine[Any, Any, _T], future: OsFuture[_T]) -> None:
 
 
 class OnClientLoop(Protocol):
-    """An object whose methods run on a client loop."""
-
     _client_loop: ClientLoop
 
 
-def client_loop_of(owner: OnClientLoop) -> ClientLoop:
-    """Return the ``ClientLoop`` that an object stores in its private ``_client_loop`` attribute."""
-    return owner._client_loop  # pyright: ignore[reportPrivateUsage]
+def client_loop_of(user: OnClientLoop) -> ClientLoop:
+    return user._client_loop  # pyright: ignore[reportPrivateUsage]
 
 
 class Client(OnClientLoop, Protocol):
@@ -247,7 +241,6 @@ class _Threads:
         return thread
 
     def leave(self, thread: ClientThread) -> None:
-        """Decrement the thread's reference count, and stop the thread if the count reaches zero."""
         with self._lock:
             thread.count -= 1
             if thread.count:
@@ -293,7 +286,6 @@ pause_during_forks(_threads.run_soon)
 
 
 def open_client(create_client: Callable[[ClientLoop], _C]) -> _C:
-    """Open a client on the shared client thread."""
     refuse_eventlet()
     thread = _threads.enter()
 
@@ -318,10 +310,7 @@ def has_closed(client: Client) -> None:
 
 
 class ForkSafeClient(Generic[_C]):
-    """A holder that lazily opens one client per process.
-
-    A forked child cannot use its parent's client, so the child gets a new client on first use.
-    """
+    """Opens a client on first use, and again in each forked child."""
 
     def __init__(self, open_client: Callable[[], _C]) -> None:
         self._open_client = open_client
@@ -346,7 +335,6 @@ class ForkSafeClient(Generic[_C]):
         return lock
 
     def close(self) -> None:
-        """Close the client of this process, if one was opened."""
         _open_holders.discard(self)
         with self._lock:
             client = self._client
@@ -357,7 +345,6 @@ class ForkSafeClient(Generic[_C]):
                 client_loop_of(client).wait(client.close())
 
     def get(self) -> _C:
-        """Return the client of this process, opening it on first use."""
         with self._lock:
             if self._is_closed:
                 raise Unavailable(CLOSED)
@@ -366,7 +353,6 @@ class ForkSafeClient(Generic[_C]):
             return self._client
 
     def abandon_in_child(self) -> None:
-        """Discard the inherited client after a fork, so that the child opens a new client."""
         self._locks = {}  # Another thread may have held the lock during the fork.
         self._client = None
 

@@ -2,15 +2,6 @@
 
 uWSGI forks in C and by default runs no ``os.register_at_fork`` callback. It calls
 ``uwsgi.post_fork_hook`` instead.
-
-Keeps a thread away from the GIL while the master process of uWSGI forks.
-
-By default, the master forks without taking the GIL. If another thread holds the GIL at that moment,
-the new worker hangs forever. uWSGI has no hook that runs before a fork, so this module uses that of
-the C library.
-
-Before the fork, the thread starts to write more bytes than a pipe holds, so it blocks without the
-GIL. After the fork, the master empties the pipe, which lets the thread continue.
 """
 
 import os
@@ -35,15 +26,21 @@ the other thread needs.
 """
 
 _private_sockets: Final[set[Any]] = set()
-"""The sockets that were passed to ``close_in_children``."""
 _callbacks: list[Callable[[], object]] = []
-"""The functions that were passed to ``after_fork``."""
 _pid = os.getpid()
 """The process that has imported this module, or the latest child that has run the callbacks."""
 
 
 class UwsgiForkPause:
-    """The hooks that block a thread before each fork of the master, and unblock it afterwards."""
+    """Keeps a thread away from the GIL while the master process of uWSGI forks.
+
+    By default, the master forks without taking the GIL. If another thread holds the GIL at that
+    moment, the new worker hangs forever. uWSGI has no hook that runs before a fork, so this class
+    uses that of the C library.
+
+    Before the fork, the thread starts to write more bytes than a pipe holds, so it blocks without
+    the GIL. After the fork, the master empties the pipe, which lets the thread continue.
+    """
 
     def __init__(self, run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
         """``run_on_thread`` schedules a function on the thread, or returns False without one."""
@@ -56,7 +53,6 @@ class UwsgiForkPause:
         """True during a fork by Python, which holds the GIL and needs no pause."""
 
     def install(self) -> None:
-        """Register the hooks with Python and with the C library."""
         import ctypes
 
         os.register_at_fork(before=self._note_python_fork)

@@ -16,7 +16,6 @@ The value is capped because a very high limit can slow down child processes.
 
 
 def files_max() -> int:
-    """Return the maximum number of files that this process may have open."""
     if sys.platform == "win32":
         return UNKNOWN
     import resource

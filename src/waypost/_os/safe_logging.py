@@ -4,8 +4,7 @@ Gevent's locks can lose a wakeup if two real threads contend for them, which sto
 forever. Under gevent, Waypost's threads therefore take no lock of ``logging`` and run no handler,
 filter or record factory. They queue their records, and a greenlet of the application logs them.
 
-A record that the application cannot log is written to standard error. A *fault* is an unexpected
-exception in Waypost's own code. The *hub* is gevent's event loop, which runs the greenlets.
+A log record that the application cannot log is written to standard error.
 """
 
 import atexit

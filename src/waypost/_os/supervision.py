@@ -3,10 +3,9 @@
 This file runs as a script in a new interpreter, which needs a quarter of the memory of the forked
 one. It must import nothing from Waypost. It also avoids ``contextlib``, ``enum`` and ``typing``.
 
-The *wrapper* is the ``waypost run`` process, and the *program* is the command that it runs. The
-wrapper sends signal numbers over a socket, one per byte, and the supervisor reports the program's
-end on that socket. The supervisor is in the wrapper's process group. The program has its own group,
-whose id is the program's process id.
+The wrapper sends signal numbers over a socket, one per byte, and the supervisor reports the
+program's end on that socket. The supervisor is in the wrapper's process group. The program has its
+own group, whose id is the program's process id.
 
 On Linux, the supervisor adopts the program's orphaned descendants, so they become its children.
 On other systems, the supervisor reaches them by signaling the program's process group.

@@ -19,7 +19,6 @@ RESTART_S: Final = 1.0
 
 
 def start_task(name: str, work: Callable[[], Awaitable[_T]]) -> asyncio.Task[_T]:
-    """Start ``supervise`` as a task of the running loop."""
     return asyncio.create_task(supervise(name, work), name=f"waypost {name}")
 
 

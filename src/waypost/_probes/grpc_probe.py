@@ -1,9 +1,11 @@
 """The gRPC health check, which makes one call to ``grpc.health.v1.Health/Check``.
 
-A single unary call needs only a small part of HTTP/2 (RFC 9113), so this module does not use a gRPC
-library. This avoids an extra dependency and a channel per check. The request always has the same
+A single unary call needs only a small part of HTTP/2 (RFC 9113). The request always has the same
 structure, and only the message is read from the response. HPACK is not decoded, so a response
 without a message is a failure regardless of its trailers.
+
+The proxy's ``h2_client`` does not suit a probe. It waits a round trip for the server's settings,
+has no limit on the number of frames, and lets nghttp2 refuse responses that a probe accepts.
 
 Sources: https://github.com/grpc/grpc/blob/master/doc/health-checking.md and PROTOCOL-HTTP2.md in
 the same directory.
@@ -97,7 +99,6 @@ class GrpcResponseReader:
         self._message = b""
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Parse more response bytes. Return the probe result, or None if more data is needed."""
         self._buffer += data
         is_first_head = not self._frames and len(self._buffer) >= _FRAME_HEAD_BYTES
         if is_first_head and self._buffer[3] != _SETTINGS:

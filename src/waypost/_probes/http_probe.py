@@ -52,7 +52,6 @@ _URL_SAFE: Final = "!#$%&'()*+,/:;=?@[]~"
 
 
 def request_of(check: Check) -> bytes:
-    """Encode the HTTP request for a check."""
     url = urlsplit(check.target)
     path = quote(url.path or "/", _URL_SAFE)
     if url.query:
@@ -81,7 +80,6 @@ def request_of(check: Check) -> bytes:
 
 
 def _sent_host(check: Check) -> str:
-    """Return the ``Host`` header of a check's request."""
     configured = _configured_host(check)
     if configured is not None:
         return configured
@@ -111,8 +109,6 @@ def status_of(code: int) -> CheckStatus:
 
 
 class HttpResponseReader:
-    """Turns an HTTP response into a probe result."""
-
     def __init__(self, check: Check) -> None:
         self._check = check
         # Health endpoints often use handwritten HTTP code. Leniency is safe, because strict parsing
@@ -120,9 +116,7 @@ class HttpResponseReader:
         self._reader = ResponseReader(is_lenient=True)
         self._reader.expect(check.method.encode())
         self._received = 0
-        """The number of bytes that were read."""
         self._interim_responses = 0
-        """The number of informational (1xx) responses before the final one."""
         self._head: Response | None = None
         """The head of the final response."""
         self._body = b""
@@ -133,7 +127,6 @@ class HttpResponseReader:
         return self._head is not None and self._head.status >= 400
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Parse more response bytes. Return the probe result, or None if more data is needed."""
         while data:
             limit = HEAD_BYTES_MAX if self._head is None else _RESPONSE_BYTES_MAX
             room = limit - self._received
@@ -159,7 +152,6 @@ class HttpResponseReader:
         return None
 
     def end(self) -> ProbeResult:
-        """Return the result after the target has closed the connection."""
         if not self._received:
             return self._failure("The connection was closed without a response.")
         if self._head is None:
@@ -220,7 +212,6 @@ class HttpResponseReader:
 
 
 def _origin_of(check: Check) -> tuple[str, str | None, int]:
-    """Return the scheme, the host and the port of a check's URL."""
     url = urlsplit(check.target)
     return url.scheme, url.hostname, _port_of(url)
 

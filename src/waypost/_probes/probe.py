@@ -31,8 +31,6 @@ The value matches the limit of Go's HTTP client, which Consul uses.
 
 
 class ResponseReader(Protocol):
-    """Parses the bytes of a response into a probe result."""
-
     def feed(self, data: bytes) -> ProbeResult | None:
         """Parse more response bytes. Return the probe result, or None if more data is needed."""
         ...
@@ -43,8 +41,6 @@ class ResponseReader(Protocol):
 
 
 class Endpoint(NamedTuple):
-    """The host and port to which a probe connects."""
-
     host: str
     port: int
     is_tls: bool
@@ -75,8 +71,6 @@ class _Progress(msgspec.Struct):
 
 
 class Probes:
-    """Runs probes with a shared dialer and shared TLS contexts."""
-
     def __init__(self, dialer: ProbeDialer, scripts: Scripts | None = None) -> None:
         """Set up the prober. Script checks always fail if ``scripts`` is None."""
         self._dialer = dialer
@@ -185,8 +179,6 @@ class Probes:
 
 
 class TlsContexts:
-    """A cache of TLS contexts for probes, created on first use."""
-
     def __init__(self) -> None:
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
         """The context for each pair of (skips verification, is for gRPC)."""
@@ -307,7 +299,6 @@ async def _open_socket(address: str, port: int) -> socket.socket:
 
 
 def endpoint_of(check: Check) -> Endpoint:
-    """Return the host and port of a check's target, and whether it uses TLS."""
     if check.kind == "http":
         url = urlsplit(check.target)
         is_tls = url.scheme == "https"
@@ -327,7 +318,6 @@ def is_refusal(output: str) -> bool:
 
 
 def _host_to_dial(host: str | None) -> str:
-    """Return the host to connect to."""
     # Programs such as Nomad check the wildcard address that they listen on.
     return "localhost" if not host or host in ("0.0.0.0", "::") else host
 

@@ -46,6 +46,5 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
     elsewhere: Check | None = None
     """The check of a redirect's target, which must be run to get the final result."""
     http_status: int = 0
-    """The status code of the response to an HTTP check, or 0."""
     advice: str = ""
     """The part of the output that explains how to fix the check. It never quotes the response."""

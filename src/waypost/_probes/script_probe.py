@@ -42,8 +42,6 @@ _STATUSES: Final[dict[int, CheckStatus]] = {0: "passing", 1: "warning"}
 
 
 class Scripts:
-    """Runs the scripts of checks, at most ``at_once`` at the same time."""
-
     def __init__(self, at_once: int = CONCURRENCY_MAX) -> None:
         self._slots = asyncio.Semaphore(at_once)
 
@@ -72,7 +70,6 @@ def _start_script(check: Check) -> "subprocess.Popen[bytes]":
 
 
 async def _wait_for_result(check: Check, process: "subprocess.Popen[bytes]") -> ProbeResult:
-    """Collect output until the script exits or times out, and return the probe result."""
     name = check.args[0]
     timeout_s = check.probe_timeout_ms / 1000
     ended = _watch_exit(process)
@@ -134,7 +131,6 @@ class _Output(asyncio.Protocol):
 
     @property
     def text(self) -> str:
-        """The last 4 KiB of the output."""
         return self._buffer.decode("utf-8", "replace")
 
     def close(self) -> None:

@@ -117,7 +117,6 @@ def validate_checks(checks: Sequence[Check]) -> None:
 
 
 def validate_check_id(check_id: str) -> None:
-    """Raise ``Invalid`` unless the text is a valid check id."""
     if not _WITHOUT_CONTROL_CHARS.fullmatch(check_id):
         raise Invalid(
             f"The check id {check_id[:80]!r} is empty or contains control characters. Use an id "
@@ -142,7 +141,6 @@ def validate_check_owner(service: ServiceName, instance_id: InstanceId, node: No
 
 
 def validate_node_name(name: NodeName) -> None:
-    """Raise ``Invalid`` unless the text is a valid node name."""
     if len(name) > NODE_CHARS_MAX or not _WITHOUT_CONTROL_CHARS.fullmatch(name):
         raise Invalid(
             f"The node name {name[:80]!r} must have 1 to {NODE_CHARS_MAX} characters and no "

@@ -1,15 +1,15 @@
 """The definitions and states of health checks and nodes.
 
-A ``Check`` defines the target to probe, the interval, and the number of consecutive results that
-change the status. A ``CheckState`` is a check with its latest result. A check belongs either to one
-instance or to a node, which here means the machine or agent that instances run on
-(``Instance.node``). A node check applies to all instances on that node.
+A *check* defines a target, an interval, and the number of consecutive results that change its
+status. A *probe* is one test of that target. A check belongs either to one instance or to a node,
+which here means the machine or agent that instances run on (``Instance.node``). A node check
+applies to all instances on that node.
 
 The health of an instance is the worst of its declared health and its check results (see ``worst``).
 A drained instance stays ``draining``.
 
 An *agent* is a process on a machine that runs the machine's checks and reports their results. Its
-*session* is a TTL check of the node, which fails if the agent stops reporting.
+session is a TTL check of the node, which fails if the agent stops reporting.
 
 This module uses no clock and performs no I/O. ``check_validation`` has the rules for the fields.
 """
@@ -182,7 +182,7 @@ class CheckState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_silent: bool = False
     """Whether the check is critical only because no renewal, connection or response has arrived.
 
-    Silence does not prove a failure, so the instance is only *suspect*. It still receives calls if
+    Silence does not prove a failure, so the instance is only suspect. It still receives calls if
     no healthy instance can take them.
     """
     has_timed_out: bool = False

@@ -9,12 +9,10 @@ _NODE_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
 
 def is_member_name(name: str) -> bool:
-    """Return True if the text is a valid name for a cluster member."""
     return _NODE_NAME.fullmatch(name) is not None
 
 
 def validate_member_name(name: str) -> None:
-    """Raise ``Invalid`` unless the text is a valid name for a cluster member."""
     if not is_member_name(name):
         raise Invalid(
             f"{name!r} is not a valid node name. Use 1 to 63 lowercase letters, digits and "

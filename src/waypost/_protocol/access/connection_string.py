@@ -9,13 +9,11 @@ The following forms are accepted:
     10.0.0.1:8300                                  addresses only
 
 If the string has a fingerprint, the client uses TLS and connects only to nodes of that registry.
-Without one, it sends its token only to loopback.
-Tokens are secret, so they never appear in a repr or an error message.
+Without one, it sends its token only to loopback. Tokens are secret, so they never appear in a repr
+or an error message.
 
-Parse a ``static:`` address, which lists instances instead of naming a registry.
-
-An example is ``static:orders=127.0.0.1:8001,127.0.0.1:8002,billing=127.0.0.1:8003``. A client with
-such an address never connects to a registry. It serves the listed instances from its cache.
+A static address, such as ``static:orders=127.0.0.1:8001,127.0.0.1:8002,billing=127.0.0.1:8003``,
+lists instances instead. Its client never connects to a registry, and serves them from its cache.
 ``$WAYPOST_OVERRIDE`` has the same syntax, and leaves the other services to the registry.
 """
 
@@ -90,16 +88,9 @@ def parse_static(text: str, qualify: Callable[[str], str]) -> tuple[Instance, ..
 
 
 class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A parsed connection string."""
-
     addresses: tuple[Address, ...]
     token: str = ""
     fingerprint: str = ""
-    """The fingerprint of the registry's public key.
-
-    If a fingerprint is set, the client connects only to nodes whose certificate matches the
-    fingerprint.
-    """
     namespace: str = ""
     """The default namespace for the names of services, or "" if the string sets none."""
     jwt_file: Path | None = None

@@ -46,7 +46,6 @@ JWT_CHARS_MAX: Final = 4_000
 RENEWAL_GRACE_MS: Final = 20_000
 """How long the connections of workloads outlive their tokens after a quorum has returned.
 
-A *workload* is a client that logs in with a JWT, and gets a short-lived token that it must renew.
 No token can be renewed without a quorum. Clients keep trying, at intervals of half this time or
 less. A shorter time would make thousands of clients load a cluster that is already in trouble.
 """

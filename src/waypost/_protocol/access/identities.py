@@ -1,4 +1,4 @@
-"""Identities, their grants, and the tokens that authenticate them.
+"""Identities, their grants and their tokens, with the validation and canonical form of grants.
 
 The registry stores only the SHA-256 hash of a token. A token has at least 120 random bits, so it
 cannot be recovered from its hash, and failed attempts need no rate limit.
@@ -11,19 +11,9 @@ names with that prefix. For an identity whose default namespace is ``shop``, an 
     /pay*        the services "pay..." that have no namespace
     */pay*       the services "pay..." of every namespace
 
-``identity_validation`` adds the default namespace before a pattern is stored, so the first one is
+``validate_grants`` adds the default namespace before a pattern is stored, so the first one is
 matched as ``shop/pay*``. A pattern for keys applies to the identity's own namespace, unless it
 starts with ``*/``.
-
-A *workload* is an identity that a trust rule has created (see ``trust_rules``). A *holder* is a
-machine that has its own token for a program's identity, so that one machine's token can be replaced
-without affecting the others. *Cluster time* is the clock of the replicated log, which ignores
-corrections of the wall clock.
-
-Validate the names and the grants of identities, and bring grants into their canonical form.
-
-A grant is a list of names, or of patterns that end in ``*`` (see ``identities``). A *holder* is a
-machine that has its own token for a program's identity.
 """
 
 import json
@@ -218,7 +208,6 @@ An admin can override a default by creating an identity with the same name.
 
 
 def covers(patterns: Collection[str], name: str) -> bool:
-    """Return True if any of the patterns matches the name."""
     return name in patterns or covers_all(patterns, name)
 
 
@@ -273,7 +262,6 @@ def key_patterns(patterns: Collection[str], own_namespace: str, key: str) -> lis
 
 
 def may_register(grants: Grants, name: str) -> bool:
-    """Return True if the grants allow registering under a name."""
     return covers_service(grants.register, name)
 
 
@@ -327,7 +315,6 @@ def sha256_of(token: str) -> bytes:
 
 
 def validate_identity_name(name: str) -> None:
-    """Raise ``Invalid`` unless the text is a valid identity name."""
     if not _NAME.fullmatch(name):
         raise Invalid(
             f"{shortened(name, 80)!r} is not a valid identity name. Use 1 to 64 letters, digits, "
@@ -343,7 +330,6 @@ def validate_identity_name(name: str) -> None:
 
 
 def validate_holder(name: str) -> None:
-    """Raise ``Invalid`` unless the text can name the holder of a token."""
     if not _NAME.fullmatch(name):
         raise Invalid(
             f"{shortened(name, 80)!r} is not a valid name for a machine. Use a host name of 1 to "

@@ -1,26 +1,21 @@
-"""Trust rules, which let a workload log in with a JSON Web Token (JWT) from a trusted issuer.
+"""Trust rules, which let a workload log in with a JWT from a trusted issuer.
 
-A rule lists the claims that a JWT must have, each with a *glob* that the claim's value must match.
-One glob may contain the placeholder ``{name}``, whose text names the workload's identity and can be
-used in its grants. For example, if the rule ``ci`` requires ``sub`` to match ``repo:acme/{name}``,
-a JWT with the subject ``repo:acme/orders`` logs in as ``orders@ci``.
+A rule lists the claims that a JWT must have, each with a glob (see ``claims``) that the claim's
+value must match. One glob may contain the placeholder ``{name}``, whose text names the workload's
+identity and can be used in its grants. For example, if the rule ``ci`` requires ``sub`` to match
+``repo:acme/{name}``, a JWT with the subject ``repo:acme/orders`` logs in as ``orders@ci``.
 
 All subjects that a rule maps to one name share that identity. An admin cannot create a name that
 contains '@', so a login never takes over an identity that has a permanent token.
 
-Each rule fetches the issuer's public keys from its own source. If several rules match a JWT, the
-oldest one whose keys verify the signature gets the login. That alone would be unsafe, because the
-owner of an older rule's source could take over a newer rule's logins by publishing its keys too.
+Each rule fetches the issuer's public keys from its own URL or file. If several rules match a JWT,
+the oldest one whose keys verify the signature gets the login. That alone would be unsafe, because
+whoever controls an older rule's URL could take over a newer rule's logins by publishing its keys.
 
 A *precedent* prevents this. Suppose that the rules A and B match a JWT, that A is older, and that
 only B has the signing key. B gets the login, and records a precedent over A for this key. Later
-JWTs with this key still go to B, even if A has obtained the key by then. The server's module
-The server's ``trusted_issuers`` creates and applies the precedents.
-
-Reject trust rules that are malformed, or that would let strangers log in.
-
-A trust rule lets a workload log in with a JSON Web Token (JWT) whose claims match the rule's globs.
-``NAME`` is the placeholder ``{name}``, which a glob captures and the grants can use.
+JWTs with this key still go to B, even if A has obtained the key by then. The server creates and
+applies the precedents.
 """
 
 import re
@@ -292,7 +287,7 @@ def is_safe_url(url: str) -> bool:
 
 
 def validate_trust_rule(rule: TrustRule) -> None:
-    """Raise ``Invalid`` if a rule is malformed or unsafe."""
+    """Raise ``Invalid`` if a rule is malformed, or would let strangers log in."""
     if not _RULE_NAME.fullmatch(rule.name):
         raise Invalid(
             "The rule name is invalid. Use 1 to 32 lowercase letters, digits, '_' or '-'.",

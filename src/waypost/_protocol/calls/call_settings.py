@@ -1,8 +1,6 @@
-"""The settings that a service gives to all of its callers.
+"""The settings that a service gives to all of its callers, and the methods that may be repeated.
 
 Sources: gRPC's service config (gRFC A2 and A6), and Consul's service defaults.
-
-The HTTP methods that may be repeated, for the Python client and for the routes of proxies.
 """
 
 import re

@@ -1,7 +1,4 @@
-"""The native protocol's messages that manage a cluster's members and its access control.
-
-``wire`` defines the frame kinds and the encoding.
-"""
+"""The native protocol's messages that manage a cluster's members and its access control."""
 
 from typing import Final, Literal
 
@@ -113,7 +110,6 @@ AccessOperation = Literal[
 
 ``open`` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
 
-Several machines can share an identity, each with a token of its own. Such a machine is a *holder*.
 ``obtain`` stores a holder's token, and ``check-token`` tests a token. The grant ``deploy`` allows
 only these two operations.
 """

@@ -1,12 +1,7 @@
 """The native protocol's messages between an agent and a node.
 
-An *agent* runs on a machine, probes the machine's health checks, and forwards the requests of local
-programs to a registry node. It sends an ``AgentReport`` regularly to keep its *session* alive. If
-the session expires, the machine counts as dead.
-
-An *account* is the identity or address that a client's requests count toward in resource limits.
-
-``wire`` defines the frame kinds and the encoding.
+An agent sends an ``AgentReport`` regularly to keep its session alive. If the session expires, its
+machine counts as dead.
 """
 
 import msgspec

@@ -1,9 +1,8 @@
 """The record of a deployed application, which says what should run where.
 
-An *application* is a set of programs (services, workers and jobs), and its name is its ``source``.
-Each run of ``waypost deploy`` is a *deploy*, and has a higher number than all earlier ones. It puts
-the application's files into a release *folder* on each machine, runs the programs from there as
-systemd *units*, and writes the record.
+Each deploy has a higher number than all earlier ones. It puts the application's files into a
+release folder on each machine, runs the programs from there as systemd units, and writes the
+record.
 
 The registry only stores the record, and starts nothing. A deployed program regularly asks the
 nodes whether a later deploy has replaced it, and stops if so (see ``supersession_of``).

@@ -1,9 +1,9 @@
 """A fixed-size summary of a node's changes, from which an agent finds its outdated cache entries.
 
-The summary is a random *epoch*, followed by one-byte counters. Each service name maps to a counter,
-which increases when the service changes. An agent stores a *stamp* with each cache entry: the epoch
-and the counters of the entry's services. If a later summary gives another stamp, the entry may be
-outdated. A new epoch therefore invalidates all entries.
+The summary is a random *generation*, followed by one-byte counters. Each service name maps to a
+counter, which increases when the service changes. An agent stores a *stamp* with each cache entry:
+the generation and the counters of the entry's services. If a later summary gives another stamp, the
+entry may be outdated. A new generation therefore invalidates all entries.
 
 The node needs no state per agent, and reveals no service names. Services that share a counter only
 cause each other unnecessary refreshes.
@@ -14,7 +14,7 @@ from typing import Final
 from zlib import crc32
 
 EPOCH_BYTES: Final = 8
-"""The size of the epoch, which differs between nodes and changes if access may have been lost."""
+"""The generation differs between nodes, and changes if access may have been lost."""
 COUNTERS: Final = 512
 """The number of counters. They fit in one packet, and few of an agent's services share one."""
 
@@ -29,7 +29,7 @@ def counter_of(name: str) -> int:
 
 
 def stamp_of(summary: bytes, counters: Iterable[int]) -> bytes:
-    """Return the epoch and the counters at the given positions, or b"" without a summary."""
+    """Return the generation and the counters at the given positions, or b"" without a summary."""
     if not summary:
         return b""
     return summary[:EPOCH_BYTES] + bytes(map(summary.__getitem__, counters))

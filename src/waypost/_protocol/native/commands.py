@@ -1,21 +1,20 @@
 """The commands that are replicated through the log, and their outcomes.
 
 The payload of a log entry is a ``LogBatch``, which contains the leader's timestamp and the writes
-of many connections. The commands of one write form a *part*, which is encoded once and then passed
-along as bytes. The format is positional MessagePack (``array_like``, with integer tags), so old
-logs remain readable as long as fields are only appended. A new command or field must declare its
-cluster version (see ``versioned``).
+of many connections. The commands of one write form one of its ``parts``, which is encoded once and
+then passed along as bytes.
+
+The format is positional MessagePack (``array_like``, with integer tags), so old logs remain
+readable as long as fields are only appended. A new command or field must declare its cluster
+version (see ``versioned``).
 
 Every command that can be decoded can also be applied. A refusal is returned as an ``Outcome`` and
 never raised, because an exception would halt the log. Commands never read a clock or generate
 random numbers. A command that depends on time uses the timestamp of its batch, which is cluster
 time in milliseconds.
 
-A *session* is the lease under which a provider's instances stay registered. A *lock session* holds
-locks on keys, as in Consul. In the commands for checks and transactions, a *node* is a machine on
-which instances run. Elsewhere, it is a server of the registry.
-
-An *identity* is a named client with tokens and *grants*, which are its permissions. A field named
+A *lock session* holds locks on keys, as in Consul. In the commands for checks and transactions, a
+node is a machine on which instances run. Elsewhere, it is a server of the registry. A field named
 ``cas`` (compare and set) makes a command depend on the revision of the value that it changes.
 """
 
@@ -150,8 +149,8 @@ class SetRouting(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False)
     With ``cas``, the command replaces the whole rule if the stored one has that revision. A value
     of 0 requires that no rule exists.
 
-    Without ``cas``, it sets only the rule's *split*, which divides the calls among versions, or
-    removes the split if ``rule`` is None. This form is rejected during a rollout.
+    Without ``cas``, it sets only the rule's split, or removes the split if ``rule`` is None. This
+    form is rejected during a rollout.
 
     The command returns 1, or 0 if there was nothing to remove.
     """
@@ -371,7 +370,6 @@ class OnCheck(msgspec.Struct, frozen=True, array_like=True, tag=42, gc=False):
 
 KeyOperation = PutKey | DropKey | ReadKey | CheckKey
 Operation = KeyOperation | OnNode | OnService | OnCheck
-"""A single operation in a transaction."""
 
 
 class Transact(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
@@ -548,9 +546,8 @@ class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=Fal
 class ObtainToken(msgspec.Struct, frozen=True, array_like=True, tag=74, gc=False):
     """Give a holder a new token for the identity ``name``. The command returns 0.
 
-    A *holder* is a machine that has its own token for an identity. The new token replaces the
-    holder's previous one, and gets the identity's lifetime. Only an admin may name another holder
-    than itself.
+    The new token replaces the holder's previous one, and gets the identity's lifetime. Only an
+    admin may name another holder than itself.
     """
 
     name: str
@@ -1002,7 +999,6 @@ def encode_part(commands: list[Command]) -> bytes:
 
 
 def decode_part(part: bytes) -> list[Command]:
-    """Decode the commands of one write."""
     return _part_decoder.decode(part)
 
 
@@ -1020,7 +1016,6 @@ def cost_of(command: Command) -> int:
 
 
 def decode_batch(payload: bytes | memoryview) -> LogBatch:
-    """Decode a payload built by ``encode_batch``."""
     return _batch_decoder.decode(payload)
 
 

@@ -1,7 +1,4 @@
-"""What should run on each machine and what does, as the diagnostic requests return it.
-
-The *record* is the registry's account of what an application's deploys have put on which machine.
-"""
+"""What should run on each machine and what does, as the diagnostic requests return it."""
 
 from typing import Literal
 

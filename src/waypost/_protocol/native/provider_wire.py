@@ -1,7 +1,4 @@
-"""The native protocol's messages for sessions, writes, drains and health checks.
-
-``wire`` defines the frame kinds and the encoding.
-"""
+"""The native protocol's messages for sessions, writes, drains and health checks."""
 
 import msgspec
 

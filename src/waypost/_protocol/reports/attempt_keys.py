@@ -1,4 +1,4 @@
-"""The keys under which a ``Tally`` counts attempts. An attempt is one request to one instance.
+"""The keys under which a ``Tally`` counts attempts.
 
 A key is ``(service, instance id, version, status, bucket)``. It is a plain tuple, because every
 call builds one. For example:
@@ -8,10 +8,8 @@ call builds one. For example:
     ("orders", "a", "v2", "503", FAILED)           # A failure, whose latency is not recorded
     ("orders", "a", "v2", "page part 503", FAILED) # The same, for a file that a web page requested
 
-The status is one of the labels in ``statuses``, or "" for a success. It may have a prefix, such as
-``PAGE_PART``. A report has separate counts for each prefix.
-
-The bucket is a position in the latency histogram, or else a negative marker such as ``FAILED``.
+The status may have a prefix, such as ``PAGE_PART``. A report has separate counts for each prefix.
+A negative marker, such as ``FAILED``, may take the place of the bucket.
 """
 
 from typing import Final
@@ -35,7 +33,7 @@ UNTIMED: Final = -2
 OVERDUE: Final = -3
 """The attempt is still open, and has had no response for ``OVERDUE_S``."""
 RETRACTED: Final = -4
-"""The attempt was counted as a success, but has failed since. See ``retractions``."""
+"""The attempt was counted as a success, but has failed since. See ``Retractions``."""
 
 # The prefixes of a status. Each one ends with a space.
 LONG_POLL: Final = "long poll "

@@ -1,7 +1,7 @@
 """Derive the route of a request, by which failed attempts are grouped.
 
-A *route* is a gRPC method, or an HTTP method and a path with ``*`` in place of each id. For
-example, the route of ``POST /orders/8312/pay?coupon=x`` is ``POST /orders/*/pay``.
+A route is a gRPC method, or an HTTP method and a path with ``*`` in place of each id. For example,
+the route of ``POST /orders/8312/pay?coupon=x`` is ``POST /orders/*/pay``.
 
 A caller does not know the server's URL patterns, so ``route_of`` guesses. It keeps each path
 segment that looks like ordinary words, and treats all others as ids. A wrong guess only merges or

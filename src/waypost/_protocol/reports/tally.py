@@ -1,38 +1,17 @@
-"""Count attempts and calls until the next traffic report. Every source of reports uses a tally.
+"""Count attempts and calls until the next traffic report, under the keys of ``attempt_keys``.
 
-A *call* is a request as the application sees it, and an *attempt* is one try of it at one instance.
-Attempts are counted under the key ``(service, instance id, version, status, bucket)``:
-
-- The status is "" for a success, or a label such as "503". A prefix puts it in a separate category:
-  ``LONG_POLL``, ``PAGE_PART`` (a request by a web page) or ``PAGE_FAILURE`` (a broken page).
-- The bucket is a position in the latency histogram, or a marker: ``FAILED``, ``UNTIMED``, or
-  ``RETRACTED``, which takes back a success that has already been counted.
-
-A *stream* is an attempt whose body can stay open for long. Its age decides how it counts:
+A stream's body can stay open for long, so its age decides how it counts:
 
 - If it ends before ``SERVED_S`` (10 s), it counts with its result, like any other attempt.
 - Once it has been open for ``SERVED_S``, it counts as a success.
 - If it then breaks before ``STREAM_S`` (60 s), a failure replaces that success.
   After ``STREAM_S``, it remains a success however it ends.
 
+A *page load* is one visit of a web page. It can fail although its own request has succeeded, for
+example if a script is missing, so the statuses of the page's further requests decide.
+
 Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
 ``counter_lock``, which is reentrant.
-
-Sum up the counts of a ``Tally`` into the rows of a traffic report.
-
-A row covers one version of one instance. Attempts whose status has a prefix, such as
-``LONG_POLL``, get a separate row for each prefix. See ``attempt_keys``.
-
-Take back attempts that were counted as successes, but have failed since.
-
-For example, an open stream counts as a success after a few seconds, and may then break. The report
-with that success may already have been sent, and cannot be corrected. One of the same instance's
-next successes is therefore omitted instead, which makes the totals right again.
-
-Decide whether a web page has failed to load, from the statuses of the requests that it makes.
-
-A *page load* is one visit of a page, and its *parts* are the further requests that the page makes.
-A page can be broken although its own request has succeeded, for example if a script is missing.
 """
 
 from collections import defaultdict
@@ -70,7 +49,6 @@ from waypost._protocol.reports.traffic import (
 from waypost.model import InstanceId, ServiceName
 
 _PAGE_ROLES: Final[dict[str, PageRole]] = {PAGE_PART: "part", PAGE_FAILURE: "failure"}
-"""The ``page_role`` of a row, by status prefix."""
 
 _RowKey = tuple[ServiceName, InstanceId, str, str]
 """A service, an instance, its version and a status prefix."""
@@ -95,7 +73,7 @@ _WITHOUT_ROUTE: Final = (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED)
 def build_rows(
     attempts: dict[AttemptKey, int], routes: dict[RouteKey, int]
 ) -> list[tuple[ServiceName, InstanceCounts]]:
-    """Return the rows for the counted attempts and routes, each with the name of its service."""
+    """Return one row for each version of an instance and status prefix, with its service."""
     counts_by_row = defaultdict[_RowKey, Counts](Counts)
     for (service, instance_id, version, full_status, bucket), count in attempts.items():
         prefix, status = split_status(full_status)
@@ -146,7 +124,11 @@ class _Pending(NamedTuple):
 
 
 class Retractions:
-    """The retracted successes that have not been omitted from a report yet."""
+    """Takes back attempts that were counted as successes, but have failed since.
+
+    The report with such a success may already have been sent, and cannot be corrected. One of the
+    same instance's next successes is therefore omitted instead, which makes the totals right again.
+    """
 
     __slots__ = ("_pending",)
 
@@ -198,7 +180,6 @@ class Retractions:
 
 
 def _split_key(key: AttemptKey) -> tuple[_Series, int]:
-    """Return the series of a key, and its latency bucket."""
     return key[:-1], key[-1]
 
 
@@ -274,12 +255,11 @@ class Tally:
         self._failed_pages = FailedPages()
 
     def count(self, key: AttemptKey, count: int = 1) -> None:
-        """Count attempts under a key."""
         with counter_lock:
             self.attempts[key] += count
 
     def count_failure(self, key: AttemptKey, route: str) -> None:
-        """Count a failed attempt with its route, which is "" if the source does not know it."""
+        """Count a failed attempt with its route, which is "" if the reporter does not know it."""
         service, instance_id, version, status, _ = key
         with counter_lock:
             self.attempts[key] += 1

@@ -1,18 +1,11 @@
 """The format of traffic reports, with counts of attempts and errors, and a latency histogram.
 
-Consumers, proxies and instances send these reports to the registry, where a rollout uses them to
-compare a new version with the old one. A *call* consists of one *attempt* for each try.
+A rollout uses these reports to compare a new version with the old one. Every attempt counts,
+including retries, so a retry cannot hide a failing instance. Whole calls are counted separately,
+because only a call that fails in the end harms its consumer.
 
-Every attempt counts, including retries, so a retry cannot hide a failing instance.
-Whole calls are counted separately, because only a call that fails in the end harms its consumer.
 Reports contain no queries, headers or payloads, and a path only as the route of a failed attempt.
-
 The histogram has fixed logarithmic buckets, so histograms from different consumers can be added.
-
-The one rule by which all displays decide whether calls are failing.
-
-It rates a caller's calls and an instance's attempts, and selects the colors of traffic figures.
-The decisions that move traffic, such as avoiding an instance or rolling back, have their own rules.
 """
 
 from bisect import bisect_right
@@ -123,7 +116,11 @@ Every call uses this function, so it is a ``partial``, which is faster than a Py
 
 
 def level_of(failed: float, total: float) -> Level:
-    """Judge ``total`` calls or attempts, of which ``failed`` have failed."""
+    """Judge ``total`` calls or attempts, of which ``failed`` have failed.
+
+    All displays use this one rule. The decisions that move traffic, such as avoiding an instance or
+    rolling back, have their own.
+    """
     if failed >= max(SAMPLE_MIN, FAILING_SHARE * total):
         return "failing"
     if failed >= FAILURES_MIN and failed > total / 2:

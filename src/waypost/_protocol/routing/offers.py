@@ -1,36 +1,22 @@
 """Decides which instances of a service get calls, and how many. The APIs only encode the result.
 
-The decision about one instance is its *offer*. It has the instance's role, which is "down" if its
-health allows no calls, "serving" if it gets calls, and "spare" if better instances get them.
-``ranking`` says which instances are better. This module divides the calls among the serving ones.
+The decision about one instance is its *offer*. An instance is *usable* if its health allows calls.
+The usable instances with the best rank get the calls. Ranks are compared in this order:
 
-An instance's *own weight* is the one that it has registered. A service's routing rule can also give
-each version a *share* of the calls. For clients that know only weights, the *equivalent weight*
-combines the two. For example, if v1 and v2 have the shares 75% and 25% and one instance each, the
-equivalent weights are 255 and 85.
-
-A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
-health filter applies afterwards, because it must not move calls to a version that should get none.
-
-Decides which instances of a service get calls. ``offers`` then divides the calls among them.
-
-An instance is *usable* if its health allows calls. The usable instances with the best *rank* get
-the calls. Ranks are compared by three criteria, in this order:
-
-1. Confirmed instances come first. An instance is *unconfirmed* if the registry knows it only from a
-   restored backup, and has not heard from it since.
-2. The *tier* of the instance's version, which the service's routing rule gives it:
-
-   - The versions with a share of the calls, under a split or while one of them is a canary.
-   - The versions that no split lists. Usually these are all versions.
-   - The versions that a split lists with a share of 0.
-   - The rejected versions.
-
-3. Healthy instances come before *suspect* ones, with which the registry has lost contact.
+1. Confirmed instances come before those that the registry knows only from a restored backup.
+2. The tier of the instance's version (see ``preference``).
+3. Healthy instances come before suspect ones.
 
 There is one exception to the last criterion. A suspect instance may still work, so a version with a
 share keeps it unless a healthy instance can take over. For example, under a split between v1 and
 v2, the suspect instances of v2 get calls if v2 has no healthy one, however healthy v1 is.
+
+An instance's *own weight* is the one that it has registered. For clients that know only weights,
+the *equivalent weight* combines it with the version's share. For example, if v1 and v2 have the
+shares 75% and 25% and one instance each, the equivalent weights are 255 and 85.
+
+A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
+health filter applies afterwards, because it must not move calls to a version that should get none.
 """
 
 from collections import Counter, defaultdict
@@ -71,14 +57,13 @@ class _Rank(msgspec.Struct, frozen=True, order=True, gc=False):
 _WORST_RANK: Final = _Rank(is_unconfirmed=True, tier=REJECTED, is_suspect=True)
 
 
-class Ranking:
+class _Ranking:
     """The best ranks among the instances of one service. ``add`` all of them before asking."""
 
     def __init__(self, rule: RoutingRule | None) -> None:
         self._rule = rule
         self._has_usable = False
         self._best_rank = _WORST_RANK
-        """The best rank of a usable instance."""
         self._best_undrained_tier = REJECTED
         """The best tier of an instance that is not draining, whether it is usable or not."""
         self._healthy_versions: set[str] = set()
@@ -87,7 +72,6 @@ class Ranking:
         """Whether a canary runs, and one of ``_healthy_versions`` is an accepted version."""
 
     def add(self, version: str, contact: int, *, is_usable: bool, is_drained: bool) -> None:
-        """Take an instance into account."""
         rule = self._rule
         tier = tier_of(rule, version)
         if not is_drained:
@@ -138,7 +122,6 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     """``HEALTHY``, or ``SUSPECT`` or ``UNCONFIRMED`` if the registry has no contact with it."""
     weight: float
     is_resolvable: bool = True
-    """Whether the instance is *usable*, which means that its health allows calls."""
     is_drained: bool = False
     fails_check: bool = False
     """Whether a suspect instance has a silent health check, which Consul shows as failed."""
@@ -209,7 +192,6 @@ class _Weights(msgspec.Struct, gc=False):
     total: float = 0.0
     heaviest: float = 0.0
     has_fractional: bool = False
-    """Whether any weight is not a whole number."""
 
 
 class Offers(dict[Candidate, Offer]):
@@ -226,7 +208,7 @@ class Offers(dict[Candidate, Offer]):
         self._rule = rule
         self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
         """The weights of the usable instances, by version and contact."""
-        self._ranking = Ranking(rule)
+        self._ranking = _Ranking(rule)
         if records:
             self.add(map(candidate_of, records))
 

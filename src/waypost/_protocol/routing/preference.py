@@ -1,10 +1,7 @@
 """The tiers and the shares that a routing rule gives to the versions of a service.
 
-A rule has either a *split*, which gives versions fixed percentages of the calls, or a *canary*,
-which is a new version with a limited share, or neither. Calls go to the lowest tier that has a
-usable instance.
-
-``ranking`` combines the tiers with the health of the instances. The balancer uses them for retries.
+Calls go to the lowest tier that has a usable instance. ``offers`` combines the tiers with the
+health of the instances, and the balancer uses them for retries.
 """
 
 from collections.abc import Iterable, Mapping

@@ -32,11 +32,7 @@ def matching(records: Iterable[Record], query: Query) -> list[Record]:
 
 
 def has_health(candidate: Candidate, query: Query, offers: Offers) -> bool:
-    """Apply a query's health filter.
-
-    A *spare* is an instance that could get calls, but gets none while better ones exist. If the
-    registry has also lost contact with it (it is *suspect*), it matches only the filter "any".
-    """
+    """Apply a query's health filter. A suspect spare matches only the filter "any"."""
     if query.health == "any":
         return True
     role = offers[candidate].role

@@ -1,11 +1,8 @@
 """Keeps the roles of a service's instances current for the watches of nodes and clients.
 
-An instance's *role* is "serving" if it gets calls, "spare" if it is usable but gets none, and
-otherwise "down". The role of a usable instance follows from its version and its *contact*, which
-says whether it is healthy, suspect or unconfirmed. Instances that agree in both form a *group*.
-
-The roles of the groups change only if the routing rule or the set of groups does, so any other
-change takes constant time.
+The role of a usable instance follows from its version and its ``contact``. Instances that agree in
+both form a *group*. The roles of the groups change only if the routing rule or the set of groups
+does, so any other change takes constant time.
 """
 
 from collections.abc import Collection, Generator

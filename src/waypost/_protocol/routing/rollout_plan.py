@@ -1,8 +1,7 @@
 """The steps and the limits that a user chooses for a rollout.
 
-A rollout raises a new version's share of the calls in steps. That version is the *canary*, and the
-shortest time of a step is its *hold*. If the holds have passed without enough calls for a verdict,
-the canary keeps running until the plan's deadline.
+If the holds have passed without enough calls for a verdict, the canary keeps running until the
+plan's deadline.
 """
 
 from itertools import pairwise

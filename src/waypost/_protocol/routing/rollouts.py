@@ -1,9 +1,4 @@
-"""The requests that control a rollout, and the status that they return.
-
-A rollout raises a new version's share of the calls in steps. The shortest time of a step is its
-*hold*. A *tenant* is an identity that uses the registry, and a *witness* is a provider or caller
-whose traffic reports count toward the verdict on the version.
-"""
+"""The requests that control a rollout, and the status that they return."""
 
 from collections.abc import Container
 from shlex import quote

@@ -4,10 +4,6 @@ A service has at most one rule, which is replicated state. Without one, all inst
 whatever their version. A rule can change that with an operator's split, with a canary, or with a
 list of rejected versions. A split and a canary never exist together.
 
-A *split* gives each version a fixed percentage of the calls. A *canary* is a new version whose
-share a *rollout* raises in steps, until a *verdict* accepts or rejects the version. A *witness* is
-a provider or caller whose traffic reports count toward that verdict.
-
 An *automatic* canary is one that the registry starts by itself when a new version registers.
 """
 
