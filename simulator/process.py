@@ -38,7 +38,7 @@ from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
 from waypost._protocol.native.commands import decode_batch
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Applied, Catalog
-from waypost._server.registry.reads.linearizable import LinearizableReads
+from waypost._server.registry.freshness import LinearizableReads
 from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.writes.errors import refusal

@@ -794,7 +794,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "W3",
         "watch-catches-up-out-of-order",
-        "waypost._server.registry.reads.replay",
+        "waypost._server.registry.reads.watches",
         "latest.pop(key, None)",
         "pass",
         ("simulate",),

@@ -13,9 +13,9 @@ from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.engine_factory import engine_in_memory
 from waypost._server.registry.engine import Engine, EngineStatus
-from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.peers import NoPeers
 from waypost._server.transport.dialer import Dialer
 from waypost._server.wiring import build_features
 from waypost.errors import Unavailable

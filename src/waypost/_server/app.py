@@ -42,7 +42,7 @@ from waypost._server.listeners import (
 from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.allowed_addresses import AllowedAddresses

@@ -25,7 +25,7 @@ from waypost._server.features.container import Features
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.namespaces import DnsScope
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.port import NativePort
 from waypost.errors import Unavailable
 

@@ -46,7 +46,7 @@ from waypost._server.features.traffic.rollouts.notifications import Notification
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
 from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.features.webhooks import Webhooks
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.dialer import Dialer
 
 

@@ -15,8 +15,7 @@ from tests.support.waiting import wait_until
 from waypost._protocol.native import wire
 from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.catalog import history
-from waypost._server.registry.auth.ledger import Ledger
-from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
+from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Ledger, Limits, Usage
 from waypost._server.registry.writes.admission import COMMANDS_WAITING_MAX
 from waypost._server.transport.tls_listener import HandshakeQueue
 from waypost.errors import Overloaded

@@ -13,10 +13,9 @@ from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
 from waypost._server.api.dns.forwarder import AT_ONCE_MAX, Forwarder
 from waypost._server.features.access import refused_logins
-from waypost._server.registry.auth import departures, limits, seen_clients
+from waypost._server.registry.auth import limits, seen_clients
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
-from waypost._server.registry.auth.ledger import Ledger
-from waypost._server.registry.auth.limits import UNFINISHED, Limits, Usage
+from waypost._server.registry.auth.limits import UNFINISHED, Ledger, Limits, Usage
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX
 from waypost._server.registry.writes.admission import Admission
 from waypost._server.transport.fd_limits import Files
@@ -226,8 +225,8 @@ def test_clients_of_one_tenant_hide_none_of_another(monkeypatch: pytest.MonkeyPa
 
 
 def test_departures_of_one_tenant_hide_none_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(departures, "_DEPARTED_MAX", 4)
-    clients = departures.Departures(Mock())
+    monkeypatch.setattr(seen_clients, "_DEPARTED_MAX", 4)
+    clients = seen_clients.Departures(Mock())
     for name in ("early", *SUBJECTS, "late"):
         client = Mock(client_id=name)
         client.principal.identity.name, client.principal.needs.resolved = name, ["orders"]

@@ -32,7 +32,7 @@ from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.registry.namespaces import is_listed
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap

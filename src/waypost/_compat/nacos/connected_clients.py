@@ -14,7 +14,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.sessions.owned_session import SessionConnection
+from waypost._server.registry.sessions.leases import SessionConnection
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import Unavailable

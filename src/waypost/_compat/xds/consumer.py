@@ -20,7 +20,7 @@ from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.needs import RESOLVE
 from waypost._server.registry.auth.principals import Principal, identity_name
 from waypost._server.registry.consumers import Consumer
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.model import ServiceName
 
 _PROXY_SERVICES: Final = 64

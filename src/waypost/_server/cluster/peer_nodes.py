@@ -32,7 +32,7 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.cluster_version import own_build
 from waypost._server.registry.node import Node
-from waypost._server.registry.peer_interfaces import Channel, Receiver
+from waypost._server.registry.peers import Channel, Receiver
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (

@@ -23,7 +23,7 @@ from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
 from waypost._server.registry.metrics import Metric, metric
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import CorruptData, WaypostError
 
 log = logging.getLogger("waypost.cluster")

@@ -57,8 +57,8 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.registry.cluster_version import InitialVersion
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
-from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
+from waypost._server.registry.peers import NoPeers
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid

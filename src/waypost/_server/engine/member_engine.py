@@ -17,7 +17,7 @@ from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
-from waypost._server.registry.peer_interfaces import LogPeers
+from waypost._server.registry.peers import LogPeers
 from waypost.errors import StorageFailed
 
 log = logging.getLogger("waypost.consensus")

@@ -18,7 +18,7 @@ from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import Sink
-from waypost._server.registry.peer_interfaces import LogPeers
+from waypost._server.registry.peers import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.runtime.wakeups import wakeups

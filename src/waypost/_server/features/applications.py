@@ -13,7 +13,7 @@ from waypost._protocol.native.commands import PutApplication
 from waypost._protocol.native.configuration import validate_source
 from waypost._server.catalog.configuration.applications import has_room, replicas_of
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied

@@ -22,7 +22,7 @@ from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.rollouts.operations import RolloutOperations
 from waypost._server.features.traffic.routing import RoutingOperations
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 
 
 class Features(msgspec.Struct, frozen=True, kw_only=True):

@@ -46,7 +46,7 @@ from waypost._server.registry.auth.principals import (
     require,
     visible_identities,
 )
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.tenants import describe, fair_room, tenant_of

@@ -29,7 +29,7 @@ from waypost._server.catalog.keys.lock_sessions import (
 )
 from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
 from waypost._server.registry.auth.principals import PRINCIPAL, require
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads.catalog_reader import nearest_check
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, Unavailable, UnknownLockSession, UnknownSession

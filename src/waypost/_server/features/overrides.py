@@ -43,7 +43,7 @@ from waypost._server.registry.auth.principals import (
     require_request,
 )
 from waypost._server.registry.auth.token_expiry import left_ms
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid

@@ -26,20 +26,19 @@ from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.audit.trail import AuditTrail
-from waypost._server.registry.clients import Clients
 from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, Freshness
 from waypost._server.registry.observers import Observers
-from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.peers import Clients, PeerNodes
 from waypost._server.registry.restores import PENDING, Restore
+from waypost._server.registry.sessions.leases import SessionConnection, TrackedSession
 from waypost._server.registry.sessions.liveness import Liveness
-from waypost._server.registry.sessions.owned_session import SessionConnection, TrackedSession
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.writes.admission import Admission, Kind, PendingResults
 from waypost._server.registry.writes.full_disk import Reserve
-from waypost._server.registry.writes.pending import AwaitedWrites
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
+from waypost._server.registry.writes.timeouts import AwaitedWrites
 from waypost._server.runtime.problems import Problems, report_to_loop
 from waypost._server.runtime.ticker import Ticker
 from waypost.errors import ReadOnly, Unavailable, WaypostError

@@ -2,15 +2,16 @@
 
 An observer that raises an exception affects no other one, and becomes a problem of the node. A
 cache is then emptied, a watcher gets a snapshot, and a listener gets the changed names again.
+
+Notify a node's features and APIs of changes to health checks.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from waypost._net.name_caches import trim_name_caches
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.consumers import Consumers
-from waypost._server.registry.reads.check_listeners import CheckEvents
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.role_index import RoleIndex
@@ -18,6 +19,8 @@ from waypost._server.registry.reads.watches import Watches
 from waypost._server.runtime.problems import Problems
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Revision, ServiceName
+
+CheckListener = Callable[[Revision, Sequence[ServiceName]], None]
 
 BOOKMARK_NS: Final = 10_000_000_000
 """How often the current revision is sent to all watchers that are up to date.
@@ -36,6 +39,26 @@ The spare entries serve names that are not in the catalog, such as the addresses
 
 
 _Listener = Callable[[Collection[ServiceName]], None]
+
+
+class CheckEvents:
+    """Dispatches the check changes of each log entry to the listeners."""
+
+    def __init__(self, problems: Problems) -> None:
+        self._guard = problems.guard
+        self.listeners: list[CheckListener] = []
+        """Callbacks that run when an entry changes a check or a node (see ``ReadView.on_checks``).
+        """
+
+    def applied(self, index: Revision, applied: Applied) -> None:
+        if applied.rechecked:
+            services = list(applied.rechecked)
+            for listener in list(self.listeners):
+                self._guard(listener, index, services)
+
+    def restored(self, catalog: Catalog) -> None:
+        for listener in list(self.listeners):
+            self._guard(listener, catalog.revision, [*catalog.service_names(), ""])
 
 
 class Observers:

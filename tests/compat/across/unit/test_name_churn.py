@@ -18,7 +18,7 @@ from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys
 from waypost._server.registry import observers
 from waypost._server.registry.reads import encodings, shared
-from waypost._server.registry.sessions.reconciler import API_RESPONSE_NS
+from waypost._server.registry.sessions.leases import API_RESPONSE_NS
 from waypost.model import Instance
 from waypost.testing._controller import FakeClock
 

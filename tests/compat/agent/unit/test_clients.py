@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 from waypost._compat.agent import checks, clients
 from waypost._net import ip
 from waypost._protocol.health_checks import ORIGIN_HEADER
-from waypost._server.registry.auth import account_table, connections
+from waypost._server.registry.auth import connections
 
 pytestmark = pytest.mark.slow
 
@@ -32,7 +32,7 @@ SECRET = "only for this machine"
 @pytest.fixture(autouse=True)
 def remote_address(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let ``REMOTE`` stand for another machine, and probe without a delay."""
-    for module in clients, connections, account_table:
+    for module in clients, connections, connections:
         monkeypatch.setattr(module, "is_loopback", lambda h: h != REMOTE and ip.is_loopback(h))
     monkeypatch.setattr(checks, "SOON_S", 0)
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 from waypost._server.catalog.keys.lock_sessions import session_of
-from waypost._server.registry.sessions.owned_session import fall_silent
+from waypost._server.registry.sessions.leases import fall_silent
 
 
 async def create(server: LocalServer, **fields: object) -> str:

@@ -14,7 +14,7 @@ from waypost._server import app
 from waypost._server.cluster.restore import restore
 from waypost._server.features.access.securing import wait_until_secured
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
 pytestmark = pytest.mark.slow

@@ -34,7 +34,7 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.features.agents.machines import Machines
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.operations.writer import write_for
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.replica import Replica

@@ -29,9 +29,10 @@ from waypost._protocol.native.commands import (
 )
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied
-from waypost._server.registry.audit import line_files, records
+from waypost._server.registry.audit import line_files
 from waypost._server.registry.audit import trail as audit_log
-from waypost._server.registry.audit.retention import copy_fairly
+from waypost._server.registry.audit import trail as records
+from waypost._server.registry.audit.line_files import copy_fairly
 from waypost._server.registry.audit.trail import AuditTrail, time_text
 from waypost.model import Instance
 

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from tests.support.waiting import wait_until
-from waypost._server.registry.reads.linearizable import BARRIER_TIMEOUT_S, LinearizableReads
+from waypost._server.registry.freshness import BARRIER_TIMEOUT_S, LinearizableReads
 from waypost.errors import ProtocolViolation, Unavailable
 
 pytestmark = pytest.mark.virtual_time

@@ -27,9 +27,8 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.keys.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import Share
-from waypost._server.registry.sessions.leases import TrackedSessions
+from waypost._server.registry.sessions.leases import TrackedSession, TrackedSessions
 from waypost._server.registry.sessions.liveness import Liveness
-from waypost._server.registry.sessions.owned_session import TrackedSession
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost.errors import Unavailable

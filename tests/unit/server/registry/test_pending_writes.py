@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 from waypost._protocol.native.provider_wire import Outcomes
-from waypost._server.registry.writes import pending
+from waypost._server.registry.writes import timeouts
 from waypost.errors import TimedOut
 
 pytestmark = pytest.mark.virtual_time
 
 
-def expect(writes: pending.AwaitedWrites) -> tuple[int, asyncio.Future[Outcomes]]:
+def expect(writes: timeouts.AwaitedWrites) -> tuple[int, asyncio.Future[Outcomes]]:
     future = asyncio.Future[Outcomes]()
     return writes.expect([(future, 1)]), future
 
@@ -19,12 +19,12 @@ def expect(writes: pending.AwaitedWrites) -> tuple[int, asyncio.Future[Outcomes]
 async def test_each_write_times_out_at_its_own_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    writes = pending.AwaitedWrites()
-    monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
+    writes = timeouts.AwaitedWrites()
+    monkeypatch.setattr(timeouts, "WRITE_TIMEOUT_S", 0.01)
     request_id, completed = expect(writes)
-    monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(timeouts, "WRITE_TIMEOUT_S", 0.05)
     late_id, late = expect(writes)
-    monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 600)
+    monkeypatch.setattr(timeouts, "WRITE_TIMEOUT_S", 600)
     _, not_due = expect(writes)
     writes.completed(request_id, 7, [1])
 
@@ -38,8 +38,8 @@ async def test_each_write_times_out_at_its_own_deadline(
 async def test_extension_postpones_the_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    writes = pending.AwaitedWrites()
-    monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
+    writes = timeouts.AwaitedWrites()
+    monkeypatch.setattr(timeouts, "WRITE_TIMEOUT_S", 0.01)
     request_id, extended = expect(writes)
     writes.extend(600)
     await asyncio.sleep(0.02)

@@ -1,6 +1,6 @@
 """Write timeouts grow while the log waits for slow disks, but not without bound."""
 
-from waypost._server.registry.writes.slow_log import HUNG_NS, SLOWDOWN, SlowLog
+from waypost._server.registry.writes.timeouts import HUNG_NS, SLOWDOWN, SlowLog
 
 TICK_NS = 50_000_000
 

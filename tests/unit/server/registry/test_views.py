@@ -23,11 +23,10 @@ from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import OperatorPrincipal
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads import catalog_reader
 from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
-from waypost._server.registry.sites.all_sites import Sites
-from waypost._server.registry.sites.merged_catalog import MergedCatalog
+from waypost._server.registry.sites.all_sites import MergedCatalog, Sites
 from waypost._server.registry.sites.site import Site
 from waypost._server.registry.views.filtered import FilteredView
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog

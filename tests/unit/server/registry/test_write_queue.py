@@ -15,8 +15,7 @@ from waypost._protocol.native.commands import (
     encode_part,
 )
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.writes.gathering import GATHER_S
-from waypost._server.registry.writes.queue import RETRY_S, WriteQueue
+from waypost._server.registry.writes.queue import GATHER_S, RETRY_S, WriteQueue
 from waypost._server.registry.writes.replica import Replica
 from waypost._server.transport.peer_frames import (
     FORWARD,

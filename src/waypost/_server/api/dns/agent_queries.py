@@ -25,7 +25,7 @@ from waypost._server.api.dns.replies import (
 )
 from waypost._server.api.dns.upstream import Upstream
 from waypost._server.registry.namespaces import DnsScope
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 
 
 class AgentQueries:

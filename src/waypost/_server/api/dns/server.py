@@ -41,10 +41,10 @@ from waypost._server.api.dns.tcp import DnsConnection
 from waypost._server.api.dns.udp import Address, Datagrams, ReplyRate, Send
 from waypost._server.api.dns.upstream import Upstream
 from waypost._server.api.dns.zone import Zone
-from waypost._server.registry.auth.dns_needs import is_dns_local_only
+from waypost._server.registry.auth.seen_clients import is_dns_local_only
 from waypost._server.registry.namespaces import DnsScope, scope_of_node
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.problems import NAMES_MAX
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.tls_listener import listen_on_loopback

@@ -39,7 +39,7 @@ from waypost._server.registry.auth.principals import (
     identity_account,
 )
 from waypost._server.registry.namespaces import NO_AGENT, default_namespace
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
 

@@ -16,7 +16,7 @@ from waypost._protocol.native.application_requests import decode_application_req
 from waypost._protocol.native.configuration import decode_configuration_request
 from waypost._server.api.native.requester import Requester, within_limits
 from waypost._server.features.container import Features
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport import peer_frames
 from waypost.errors import Denied, Invalid, ProtocolViolation, Rejected
 

@@ -32,7 +32,7 @@ from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.overrides import validate_host_drain, validate_override
 from waypost._server.features.traffic.routing import validate_split
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.incarnations import prepare_takeover
+from waypost._server.registry.operations.registrations import prepare_takeover
 from waypost.errors import Invalid
 from waypost.model import validate_instance, validate_instance_id, validate_service, validate_why
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, TEXT_CHARS_MAX

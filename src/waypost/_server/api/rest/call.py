@@ -16,7 +16,7 @@ from waypost._server.api.rest.streams import EventStreams
 from waypost._server.features.checks.reachability import BackgroundTests
 from waypost._server.features.container import Features
 from waypost._server.registry.namespaces import full_name, service_in
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import (

@@ -47,7 +47,7 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.namespaces import full_name, is_listed
-from waypost._server.registry.operations.incarnations import validate_incarnation
+from waypost._server.registry.operations.registrations import validate_incarnation
 from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.shared import Version
 from waypost._server.registry.views.pull_watch import follow

@@ -43,7 +43,7 @@ from waypost._server.engine.etcd.writer import Item, Writer, new_item
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import Compacted, EtcdClient, pause_after
 from waypost._server.registry.freshness import CUT_OFF_MS
-from waypost._server.registry.writes.slow_log import HUNG_NS
+from waypost._server.registry.writes.timeouts import HUNG_NS
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import CorruptData, Invalid, StorageFailed, TimedOut, Unavailable, WaypostError
 

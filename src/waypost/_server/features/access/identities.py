@@ -79,8 +79,8 @@ from waypost._server.registry.auth.principals import (
     visible_identities,
 )
 from waypost._server.registry.auth.token_expiry import ends_in_ms, left_ms
-from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.peers import PeerChannels
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, shortened

@@ -64,12 +64,17 @@ from waypost._server.catalog.history import Author
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
 from waypost._server.registry.auth import needs
-from waypost._server.registry.auth.dns_needs import is_dns_local_only
 from waypost._server.registry.auth.needs import Need
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
-from waypost._server.registry.auth.seen_clients import NO_TLS, RECENT_S, SeenClient, first_lines
-from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.auth.seen_clients import (
+    NO_TLS,
+    RECENT_S,
+    SeenClient,
+    first_lines,
+    is_dns_local_only,
+)
+from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.peers import PeerChannels
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected, Unavailable

@@ -56,7 +56,7 @@ from waypost._server.registry.auth.principals import (
     visible_identities,
 )
 from waypost._server.registry.auth.seen_clients import first_lines
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.errors import CutOff, Rejected

@@ -18,7 +18,7 @@ from waypost._protocol.problems import NodeProblem
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost._server.registry.auth.token_expiry import has_passed
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.problems import listed
 from waypost._server.tenants import SharedLimit
 

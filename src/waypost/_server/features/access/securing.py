@@ -13,7 +13,7 @@ import logging
 from typing import Final
 
 from waypost._protocol.native.commands import SetAccess
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import Invalid, Unavailable
 
 log = logging.getLogger("waypost.server")

@@ -41,7 +41,7 @@ from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, identity_name
 from waypost._server.registry.auth.token_expiry import left_ms
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.tenants import account_at
 from waypost._server.transport.allowed_addresses import network_of

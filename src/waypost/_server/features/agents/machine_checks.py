@@ -28,7 +28,7 @@ from waypost._server.registry.auth.principals import (
     current_account,
     require_request,
 )
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
 from waypost.model._limits import ITEMS_MAX

@@ -47,7 +47,7 @@ from waypost._protocol.health_checks import (
 from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.commands import Command, PutCheck, PutNode, RemoveMachine
 from waypost._server.registry.auth.principals import is_allowed, require_request
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Rejected, UnknownNode
 

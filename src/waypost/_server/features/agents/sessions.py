@@ -52,7 +52,7 @@ from waypost._server.registry.auth.principals import (
     using_principal,
 )
 from waypost._server.registry.namespaces import NO_AGENT, AgentDefault
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import Revision, ServiceName
 

@@ -43,7 +43,7 @@ from waypost._server.registry.auth.principals import (
     origin_of,
     require,
 )
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost.model import InstanceId, Revision, ServiceName

@@ -35,7 +35,7 @@ from waypost._server.features.checks.assignment import (
 )
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
-from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.peers import PeerChannels
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
 from waypost.errors import Unavailable, WaypostError

@@ -31,7 +31,7 @@ from waypost._server.features.checks.probe_scheduler import ProbeScheduler
 from waypost._server.features.checks.prober import PeerProbes, Prober
 from waypost._server.features.checks.roster import Roster, RosterEntry
 from waypost._server.registry.node import Node
-from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.peers import PeerChannels
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import Unavailable
 from waypost.model import Revision

@@ -29,8 +29,8 @@ from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.registry.sessions.owned_session import TrackedSession
+from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.sessions.leases import TrackedSession
 from waypost._server.registry.sessions.port_evidence import PortEvidence
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.wakeups import wakeups

@@ -51,7 +51,7 @@ from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.indexes import discard_from
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost._server.runtime.problems import Shows, per_service
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses

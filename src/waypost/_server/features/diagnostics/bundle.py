@@ -18,7 +18,7 @@ import msgspec
 
 from waypost._protocol.native import wire
 from waypost._server.registry.auth.principals import require_request
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 
 _PUBLIC: Final = {

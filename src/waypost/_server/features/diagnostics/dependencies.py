@@ -30,7 +30,7 @@ from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.views import consumer_traffic
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.consumers import Dependency, MtlsVerdict, SampledCall
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 
 _Edge = tuple[str, str]

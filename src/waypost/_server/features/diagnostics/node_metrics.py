@@ -17,7 +17,7 @@ from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.fd_limits import Files
 
 SERVICES_MAX: Final = 500

@@ -20,7 +20,7 @@ from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.node import Node
-from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.peers import PeerChannels
 from waypost.errors import WaypostError
 
 REPORT: Final = "node report"

@@ -61,7 +61,7 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.metrics import Metric
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
 from waypost.model import Query, namespace_of

@@ -22,7 +22,7 @@ from waypost._server.features.diagnostics.service_problems import ServiceProblem
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.diagnostics.visibility import principal_may_inspect
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import (
     cooperatively,
     in_slices,

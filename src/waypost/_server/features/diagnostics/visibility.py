@@ -29,7 +29,7 @@ from waypost._server.registry.auth.principals import (
     visible_identities,
 )
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.model import namespace_of
 
 _Event = TypeVar("_Event", PastChange, PastSplit, PastCallSettings)

@@ -19,7 +19,7 @@ from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost._protocol.native import wire
 from waypost._server.catalog.state import Catalog
 from waypost._server.indexes import discard_from
-from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.peers import PeerChannels
 from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
 

@@ -53,7 +53,7 @@ from waypost._server.features.traffic.report_limits import (
 from waypost._server.features.traffic.slots import SLOT_S, Reporter, TrafficClock
 from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
-from waypost._server.registry.peer_interfaces import PeerChannels
+from waypost._server.registry.peers import PeerChannels
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost.errors import Denied, Overloaded
 from waypost.model import Revision, ServiceName, validate_service

@@ -7,7 +7,7 @@ import msgspec
 
 from waypost._protocol.native.commands import SetRouting
 from waypost._protocol.routing.rules import RoutingRule, SplitList, split_of, validate_rule
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid

@@ -28,8 +28,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, cast
 
 from waypost._server.indexes import discard_from
-from waypost._server.registry.auth.ledger import Ledger
-from waypost._server.registry.auth.limits import FILES, UNFINISHED, WATCHED, Limits, Usage
+from waypost._server.registry.auth.limits import FILES, UNFINISHED, WATCHED, Ledger, Limits, Usage
 from waypost._server.registry.auth.unread import UnreadResponses
 from waypost._server.tenants import account_at, is_address, tenant_of
 from waypost._server.transport.fd_limits import Files

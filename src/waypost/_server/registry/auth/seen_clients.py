@@ -6,6 +6,16 @@ and never reports that it has stopped. It is listed for ``RECENT_S`` after its l
 
 A client's *needs* are the permissions that it has used (see ``needs``). Its *insecure reason* is
 ``NO_TOKEN`` or ``NO_TLS`` if enforced authentication would reject it, and is otherwise empty.
+
+Remember which services the recently disconnected native clients have looked up.
+
+Before a permission is taken away, ``features/access/in_use`` looks for clients that still need it.
+A client that has moved to another node has recorded nothing there yet, so the check also considers
+what the client has looked up on its previous connection.
+
+Record the permissions that DNS clients have used, which are called their needs.
+
+A DNS query has no credentials, so the grants of the identity ``dns`` apply to all DNS clients.
 """
 
 import asyncio
@@ -15,11 +25,14 @@ from weakref import WeakValueDictionary
 
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.credentials import ANYONE, DNS, LOCAL
-from waypost._server.registry.auth.dns_needs import DnsNeeds
-from waypost._server.registry.auth.needs import Needs
+from waypost._protocol.access.identities import IMPLIED, Grants
+from waypost._protocol.versions import V2
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.auth.needs import RESOLVE, Needs
 from waypost._server.registry.auth.principals import LastRequest, Principal, identity_name
 from waypost._server.registry.node import Node
-from waypost._server.tenants import SharedLimit
+from waypost._server.tenants import SharedLimit, tenant_of
+from waypost.model import ServiceName, namespace_of, qualified
 
 HTTP: Final = "http"
 NO_TOKEN: Final = "without a token"
@@ -46,6 +59,55 @@ _SHOWN_MAX: Final = 20
 
 _Key = tuple[str, str, str, str, bytes]
 """The identity, address, protocol, insecure reason and token hash of a polling client."""
+
+_DEPARTED_MAX: Final = 1_024
+"""The maximum number of closed connections whose lookups are kept. It limits memory."""
+
+
+def is_dns_local_only(catalog: Catalog) -> bool:
+    """Return True if the nodes' DNS ports answer only loopback, until an admin allows ``dns``.
+
+    The implied grants of ``dns`` serve only the nodes' own machines and the agents.
+    """
+    if not catalog.identities.is_enforced or catalog.version < V2:
+        return False
+    dns = catalog.identities.by_name.get(DNS)
+    return dns is None or dns.grants == Grants()  # A revocation stores empty grants.
+
+
+class DnsNeeds:
+    """The needs of all DNS clients of one node together.
+
+    The DNS server only notes its queries in ``lookups``. ``collect`` converts them into ``needs``.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.lookups: dict[tuple[ServiceName, ...], str] = {}
+        """The services of the latest DNS queries, each with the namespace of its client."""
+        self.needs = Needs()
+        self.latest_remote: tuple[str, int] | None = None
+        """The address of the latest client on another machine that was served, and the time."""
+
+    def collect(self) -> None:
+        """Move the queries from ``lookups`` into ``needs``."""
+        dns_identity = self._node.catalog.identities.by_name.get(DNS, IMPLIED[DNS])
+        dns_namespace = dns_identity.grants.namespace
+        for services, client_namespace in self.lookups.items():
+            for service in services:
+                self.needs.add(RESOLVE, _name_in_grants(service, client_namespace, dns_namespace))
+        self.lookups.clear()
+
+
+def _name_in_grants(service: ServiceName, client_namespace: str, dns_namespace: str) -> str:
+    """Return the name that the identity ``dns`` must be granted for a client to see a service.
+
+    The grants of ``dns`` for its own namespace apply in each client's namespace. If ``dns`` is in
+    "prod", a client in "test" thus sees "test/orders" if ``dns`` may resolve "prod/orders".
+    """
+    if namespace_of(service) != client_namespace:
+        return service
+    return qualified(service.removeprefix(f"{client_namespace}/"), dns_namespace)
 
 
 class ClientDescription(Protocol):
@@ -262,3 +324,39 @@ def first_lines(lines: Iterable[str]) -> list[str]:
     distinct = sorted(set(lines))
     more = len(distinct) - _SHOWN_MAX
     return distinct if more <= 0 else [*distinct[:_SHOWN_MAX], f"and {more} more"]
+
+
+class Departures:
+    """The native clients that have disconnected from one node most recently."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.by_tenant: dict[str, dict[str, SeenClient]] = {}
+        """The clients by tenant (a group of identities) and then by client id, oldest first."""
+
+    def add(self, client: ClientDescription) -> None:
+        """Keep a native client's lookups, because its next connection starts without a record."""
+        principal = client.principal
+        if principal is None:
+            return
+
+        names = [name for name in principal.needs.resolved if self._node.catalog.service(name)]
+        if not names:
+            return
+
+        if sum(map(len, self.by_tenant.values())) >= _DEPARTED_MAX:
+            self._forget_one()
+
+        needs = Needs()
+        needs.resolved = dict.fromkeys(names)
+        of_tenant = self.by_tenant.setdefault(tenant_of(principal.identity.name), {})
+        of_tenant[client.client_id] = SeenClient(
+            principal.identity.name, b"", client.address, client.protocol, needs=needs
+        )
+
+    def _forget_one(self) -> None:
+        """Remove the oldest entry of the largest tenant, so that no tenant can hide the others."""
+        largest = max(self.by_tenant.values(), key=len)
+        oldest = largest.pop(next(iter(largest)))
+        if not largest:
+            del self.by_tenant[tenant_of(oldest.identity)]

@@ -18,24 +18,51 @@ leader cannot reach this node, the leader also reports the node's sessions as si
 
 All times use this node's monotonic clock. If the node stalls, every lease is extended by the length
 of the stall, because the node could not receive renewals (Lifeguard, Dadgar et al., DSN 2018).
+
+The lease state of one session that this node owns. ``leases`` tracks all such sessions.
+
+A session keeps a provider's instances registered for as long as the provider shows signs of life.
+The session becomes *silent* when its connection breaks or its lease ends. It stays silent until the
+client attaches it again, which gives the session a new *attachment* number.
+
+Schedule the next lease check of each session that this node owns.
+
+The checks are kept in a heap that is ordered by time. Rescheduling a check adds an entry, and
+leaves the old entry in the heap. An entry is *stale*, and is skipped, if its time or its attachment
+number no longer matches the session.
+
+Make the sessions that this node tracks match those that the catalog assigns to it.
+
+Each time a client attaches its session to a node, the session gets a new *attachment* number. The
+tracked sessions follow such a change in three steps:
+
+1. A log entry attaches or ends a session in the catalog, which marks the session as unchecked.
+2. The API handler that proposed the entry calls ``TrackedSessions.track`` or ``untrack``. Only that
+   handler knows the client's connection.
+3. ``reconcile_changed`` compares each unchecked session with the catalog. If no handler has removed
+   the difference after ``API_RESPONSE_NS``, it updates the tracked session itself.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+import heapq
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final, Protocol
 
+from waypost._consensus.core.contract import FOREVER
 from waypost._protocol.native.commands import Command, Expire, Suspect
 from waypost._protocol.native.wire import PINGS_PER_LEASE
-from waypost._server.registry.sessions.lease_schedule import LeaseSchedule
-from waypost._server.registry.sessions.owned_session import (
-    SessionConnection,
-    SilentState,
-    TrackedSession,
-    fall_silent,
-    idle_limit_ns,
-    latest_contact_ns,
-)
-from waypost._server.registry.sessions.port_evidence import PortState
+from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
+from waypost._server.registry.sessions.port_evidence import PortEvidence, PortState
 from waypost.model import Attachment, Record, SessionId
+
+_STALE_MAX: Final = 1_024
+"""The number of extra stale entries that are allowed before the heap is rebuilt.
+
+This allowance prevents frequent rebuilds of a small heap.
+"""
+
+_Entry = tuple[int, int, SessionId, Attachment]
+"""A scheduled check, as (due time, sequence number, session id, attachment)."""
 
 _RETEST_NS_MIN: Final = 1_000_000_000
 _RETEST_NS_MAX: Final = 5_000_000_000
@@ -53,6 +80,185 @@ BuildReport = Callable[[SessionId, Attachment, int], Suspect | Expire | None]
 It takes a session, its attachment and its silence in milliseconds. It returns the command to
 propose, or None if there is nothing new to report.
 """
+
+API_RESPONSE_NS: Final = 1_000_000_000
+"""How long to wait for the API handler to update a session. It is normally much faster."""
+
+Find = Callable[[SessionId], Session | None]
+"""A function that looks up a session in the catalog by id."""
+
+
+class SessionConnection(Protocol):
+    """A client connection that keeps a session alive."""
+
+    @property
+    def last_contact_ns(self) -> int:
+        """The time at which data was last received from the client."""
+        ...
+
+    @property
+    def was_reset(self) -> bool:
+        """Whether the connection has ended with an error, instead of being closed by the client."""
+        ...
+
+    def ping(self) -> None:
+        """Send a ping to the client, which must respond to keep its session alive."""
+        ...
+
+    def session_moved(self) -> None:
+        """Notify the connection that another connection has taken over its session."""
+        ...
+
+    def session_expired(self) -> None:
+        """Notify the connection that its session has been silent for its whole lease."""
+        ...
+
+    def superseded(self, record: Record, by: int) -> None:
+        """Notify the client that a new registration has replaced one of its instances.
+
+        ``by`` is the incarnation of the new registration, and may equal the incarnation of
+        ``record``.
+        """
+        ...
+
+
+class SilentState(PortEvidence):
+    """The grace period of a silent session, and the results of the tests of its port."""
+
+    grace_until_ns: int = 0
+    """The time before which the session does not end."""
+    on_death: Callable[[], None] | None = None
+    """Called as soon as a test shows that the provider is dead."""
+
+
+class TrackedSession:
+    """The lease state of a session that this node owns."""
+
+    __slots__ = (
+        "attachment",
+        "connection",
+        "due_ns",
+        "grace_ns",
+        "id",
+        "last_contact_ns",
+        "origin",
+        "silent",
+        "ttl_ns",
+    )
+
+    def __init__(
+        self, session: str, attachment: Attachment, ttl_ns: int, grace_ns: int, now_ns: int
+    ) -> None:
+        self.id = session
+        self.attachment = attachment
+        self.ttl_ns = ttl_ns
+        self.grace_ns = grace_ns
+        """How long the session outlives a broken connection.
+
+        For a lease that is renewed by requests, it is the idle time after which the session becomes
+        silent (see ``idle_limit_ns``).
+        """
+        self.last_contact_ns = now_ns
+        self.due_ns = now_ns
+        """The time of the session's next check (see ``LeaseSchedule``)."""
+        self.connection: SessionConnection | None = None
+        """The open connection of the client, or None if the session has none."""
+        self.silent: SilentState | None = None
+        """The state of the silence, or None while the session is not silent."""
+        self.origin = ""
+        """The client's address, which determines the addresses that the node may test."""
+
+
+def fall_silent(tracked: TrackedSession) -> SilentState:
+    """Mark a session as silent, and close its connection.
+
+    The catalog may evict some instances of a silent session. The client notices that only when it
+    attaches again, and closing the connection makes it do so.
+    """
+    connection = tracked.connection
+    tracked.connection = None
+    if tracked.silent is None:
+        # If the client is silent on an open connection, a firewall may be blocking its packets.
+        tracked.silent = SilentState(may_be_filtered=connection is not None)
+    silent = tracked.silent
+
+    if connection is not None:
+        connection.session_expired()
+    return silent
+
+
+def idle_limit_ns(tracked: TrackedSession) -> int:
+    """Return how long a session may be idle before it becomes silent.
+
+    That is normally its TTL. A lease that is renewed by requests may have a shorter grace period,
+    after which its instance becomes suspect.
+    """
+    if 0 < tracked.grace_ns < tracked.ttl_ns:
+        is_renewed_by_requests = tracked.id.startswith(LEASE_PREFIX)
+        if is_renewed_by_requests:
+            return tracked.grace_ns
+    return tracked.ttl_ns
+
+
+def latest_contact_ns(tracked: TrackedSession) -> int:
+    """Return the time of the last renewal, or of the last data on the connection if it is later."""
+    if tracked.connection is None:
+        return tracked.last_contact_ns
+    return max(tracked.last_contact_ns, tracked.connection.last_contact_ns)
+
+
+class LeaseSchedule:
+    """The times at which the sessions are checked next."""
+
+    def __init__(self, sessions: Mapping[SessionId, TrackedSession]) -> None:
+        self._sessions = sessions
+        """The sessions that the node owns, which ``TrackedSessions`` keeps current."""
+        self._heap: list[_Entry] = []
+        self._sequence = 0
+        """The number of entries so far, which orders the entries that have the same due time."""
+        self.on_due: Callable[[int], None] = lambda _: None
+        """Receives ``next_due_ns`` whenever a new entry is the earliest one."""
+
+    @property
+    def next_due_ns(self) -> int:
+        """The time of the earliest entry."""
+        return self._heap[0][0] if self._heap else FOREVER
+
+    def check_at(self, tracked: TrackedSession, due_ns: int) -> None:
+        """Schedule a session's next check, in place of its earlier one."""
+        self._sequence += 1
+        tracked.due_ns = due_ns
+        heapq.heappush(self._heap, (due_ns, self._sequence, tracked.id, tracked.attachment))
+
+        earliest_ns = self._heap[0][0]
+        if earliest_ns == due_ns:
+            self.on_due(due_ns)
+        if len(self._heap) > 4 * len(self._sessions) + _STALE_MAX:
+            self._forget_stale()
+
+    def pop_due(self, now_ns: int) -> Iterator[TrackedSession]:
+        """Remove the entries that are due, and yield the session of each one that is not stale."""
+        while self._heap and self._heap[0][0] <= now_ns:
+            due_ns, _, session, attachment = heapq.heappop(self._heap)
+            tracked = self._sessions.get(session)
+            if tracked is not None and (tracked.attachment, tracked.due_ns) == (attachment, due_ns):
+                yield tracked
+
+    def _forget_stale(self) -> None:
+        """Remove the heap entries of sessions that have ended or were reattached.
+
+        Without this cleanup, each stale entry would stay in the heap until its deadline, which can
+        be up to a day later.
+        """
+        current: list[_Entry] = []
+        for entry in self._heap:
+            _, _, session, attachment = entry
+            tracked = self._sessions.get(session)
+            if tracked is not None and tracked.attachment == attachment:
+                current.append(entry)
+
+        self._heap = current
+        heapq.heapify(self._heap)
 
 
 class TrackedSessions:
@@ -284,3 +490,70 @@ class TrackedSessions:
 
         if self.test_port is not None and not silent.is_dead:
             self.test_port(tracked)
+
+
+class Reconciler:
+    """Starts and stops tracking sessions on the node named ``me``, as the catalog requires."""
+
+    def __init__(self, me: str, sessions: TrackedSessions) -> None:
+        self._me = me
+        self._sessions = sessions
+        self._delayed: deque[tuple[int, SessionId]] = deque()
+        """The (deadline, session id) pairs of the sessions that wait for their API handlers."""
+
+    def reconcile_changed(self, find: Find, now_ns: int) -> None:
+        """Compare the unchecked sessions with the catalog, and update those that are overdue."""
+        for session_id in dict.fromkeys(self._sessions.take_unchecked()):
+            session = find(session_id)
+            tracked = self._sessions.find(session_id)
+            catalog_attachment = None if session is None else session.attachment
+            tracked_attachment = None if tracked is None else tracked.attachment
+            if session is not None and session.node != self._me:
+                self._sessions.untrack_and_notify(session_id)
+            elif catalog_attachment != tracked_attachment:
+                self._delayed.append((now_ns + API_RESPONSE_NS, session_id))
+
+        while self._delayed:
+            deadline_ns, session_id = self._delayed[0]
+            if deadline_ns > now_ns:
+                break
+            self._delayed.popleft()
+            self._reconcile(session_id, find(session_id), now_ns)
+
+    def reconcile_all(self, find: Find, assigned: Iterable[Session], now_ns: int) -> None:
+        """Update all sessions at once. ``assigned`` has the catalog's sessions for this node."""
+        tracked_ids = [tracked.id for tracked in self._sessions]
+        for session_id in tracked_ids:
+            self._reconcile(session_id, find(session_id), now_ns)
+        for session in assigned:
+            self._reconcile(session.id, session, now_ns)
+
+    def adopt_silence(self, session: Session, now_ns: int) -> None:
+        """Make a client attach again, because the catalog records its session as silent.
+
+        The report may come from the leader, while this node still has the client's connection.
+        """
+        tracked = self._sessions.find(session.id)
+        has_attached_again = tracked is not None and tracked.attachment > session.attachment
+        if session.node != self._me or has_attached_again:
+            return
+
+        self._reconcile(session.id, session, now_ns)
+        tracked = self._sessions.find(session.id)
+        assert tracked is not None, "a session of this node is tracked after it was reconciled"
+        fall_silent(tracked)
+
+    def _reconcile(self, session_id: SessionId, session: Session | None, now_ns: int) -> None:
+        """Drop a session that has ended or moved, or give a new attachment a full lease."""
+        tracked = self._sessions.find(session_id)
+        if session is None or session.node != self._me:
+            self._sessions.untrack_and_notify(session_id)
+        elif tracked is None or tracked.attachment != session.attachment:
+            self._sessions.track(
+                session_id,
+                session.attachment,
+                ttl_ms=session.ttl_ms,
+                grace_ms=session.grace_ms,
+                connection=None,
+                now_ns=now_ns,
+            )

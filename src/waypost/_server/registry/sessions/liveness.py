@@ -10,6 +10,13 @@ since its client may have been unable to renew anywhere.
 
 Each time a client attaches its session, the session gets a new *attachment* number. A report about
 an earlier attachment is out of date.
+
+Decide when a node without a quorum redirects its clients to other nodes, which may have one.
+
+Propose the log entries that expire tokens and purge revoked identities. The leader runs this.
+
+A workload gets its token from a login, and must renew the token before it expires. That is
+impossible while the cluster has no quorum, so workloads get extra time after such an outage.
 """
 
 import logging
@@ -17,10 +24,14 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from waypost._consensus.core.contract import FOREVER
+from waypost._protocol.access.credentials import RENEWAL_GRACE_MS
+from waypost._protocol.access.trust_rules import rule_name_of
 from waypost._protocol.native.commands import (
     Command,
     Expire,
+    ExpireCredentials,
     Outcome,
+    PurgeRevoked,
     Suspect,
     Sweep,
     encode_part,
@@ -29,20 +40,126 @@ from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.catalog.instances.sessions import report_of_silence
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.registry.sessions.leases import TrackedSessions
+from waypost._server.registry.sessions.leases import Reconciler, TrackedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
-from waypost._server.registry.sessions.reconciler import Reconciler
-from waypost._server.registry.sessions.redirects import Redirects
 from waypost._server.registry.sessions.sweeper import Sweeper
-from waypost._server.registry.sessions.token_expiry import TokenExpiry
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
 from waypost.model import Attachment, SessionId
+
+_REDIRECT_INTERVAL_NS: Final = 2_000_000_000
+"""The time between two redirects, which lets the clients reconnect."""
+_STARTUP_DELAY_NS: Final = 8_000_000_000
+"""The additional wait before the first redirect.
+
+After a power failure, all nodes start at the same time. Redirecting clients during that time is
+pointless, because the other nodes are not ready either.
+"""
+
+_TOKEN_INTERVAL_NS: Final = 1_000_000_000
+"""The minimum interval between log entries that purge revoked identities or expire tokens.
+
+Without this limit, the leader could propose such an entry on every tick.
+"""
 
 log = logging.getLogger("waypost.server")
 
 _SWEEP_STEP_NS: Final = 10_000_000
 """The least time between two steps of the sweeper, which leaves most of the time for clients."""
+
+
+class Redirects:
+    """The timer of the redirects."""
+
+    def __init__(self, redirect_clients: Callable[[], None], now_ns: int) -> None:
+        self._redirect_clients = redirect_clients
+        self._next_ns = now_ns + _STARTUP_DELAY_NS + _REDIRECT_INTERVAL_NS
+        """The earliest time of the next redirect."""
+
+    def redirect_if_due(self, now_ns: int) -> None:
+        """Redirect the clients, unless it is too early. Call this while there is no quorum."""
+        if now_ns >= self._next_ns:
+            self._next_ns = now_ns + _REDIRECT_INTERVAL_NS
+            self._redirect_clients()
+
+    def allow_at_once(self) -> None:
+        """Let the next redirect happen without a wait. Call this while there is a quorum."""
+        self._next_ns = (
+            _REDIRECT_INTERVAL_NS  # As if the last redirect was at time 0, which is long ago.
+        )
+
+    def end_startup_delay(self, now_ns: int) -> None:
+        """Wait at most one more interval."""
+        self._next_ns = min(self._next_ns, now_ns + _REDIRECT_INTERVAL_NS)
+
+    def postpone(self, now_ns: int) -> None:
+        """Wait at least one more interval."""
+        self._next_ns = max(self._next_ns, now_ns + _REDIRECT_INTERVAL_NS)
+
+
+class TokenExpiry:
+    """Proposes ``PurgeRevoked`` and ``ExpireCredentials`` when they are due."""
+
+    def __init__(self, writes: WriteQueue, propose: Callable[[Command], None]) -> None:
+        self._writes = writes
+        self._propose = propose
+        self._purged_ns = 0
+        """The time at which this node last proposed to purge revoked identities."""
+        self._expired_ns = 0
+        """The time at which ``_expire_credentials`` last found something due."""
+        self._renewals_until_ns = 0
+        """The time until which workloads may renew the tokens that expired during an outage."""
+
+    def extend_renewals(self, now_ns: int) -> None:
+        """Restart the extra time for renewals. Call this while the node has no quorum."""
+        self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
+
+    def tick(self, now_ns: int) -> None:
+        """Propose the commands that are due."""
+        may_purge = now_ns - self._purged_ns >= _TOKEN_INTERVAL_NS
+        # The request that revoked an identity may have failed before the purge was complete.
+        if may_purge and self._writes.catalog.identities.revoked:
+            self._purged_ns = now_ns
+            self._propose(PurgeRevoked())
+
+        if now_ns - self._expired_ns >= _TOKEN_INTERVAL_NS:
+            self._expire_credentials(now_ns)
+
+    def _expire_credentials(self, now_ns: int) -> None:
+        """Propose ``ExpireCredentials`` if a token is due to expire or to be forgotten.
+
+        The command is also proposed if the cluster clock needs a log entry to record the time.
+        """
+        catalog = self._writes.catalog
+        clock = self._writes.cluster_clock
+        now_ms = clock.stamp(catalog, now_ns)
+
+        # A time of 0 means that nothing is scheduled.
+        has_expired_token = 0 < catalog.identities.next_end_ms <= now_ms
+        can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
+        is_due = has_expired_token or can_forget
+        if not is_due:
+            # If this returns True, the clock assumes that the entry will be written.
+            is_due = clock.mark_time_entry_if_due(catalog, now_ns)
+        if not is_due:
+            return
+
+        self._expired_ns = now_ns
+        # After an outage, the command is held back so that workloads can renew. That must not
+        # extend any other token, although the command then also expires the workloads' tokens.
+        awaits_renewals = has_expired_token and now_ns < self._renewals_until_ns
+        if not awaits_renewals or self._has_other_expiry(now_ms):
+            self._propose(ExpireCredentials())
+
+    def _has_other_expiry(self, now_ms: int) -> bool:
+        """Return True if a token has expired that does not come from a login."""
+        for name, identity in self._writes.catalog.identities.by_name.items():
+            is_from_login = bool(rule_name_of(name))
+            if is_from_login:
+                continue
+            if any(0 < credential.until_ms <= now_ms for credential in identity.credentials):
+                return True
+        return False
 
 
 class Liveness:

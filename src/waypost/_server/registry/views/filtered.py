@@ -13,7 +13,7 @@ from waypost._protocol.native.wire import Resolve, ServiceSummary
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.needs import LIST
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.reads.check_listeners import CheckListener
+from waypost._server.registry.observers import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.restores import Restore

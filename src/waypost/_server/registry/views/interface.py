@@ -19,8 +19,8 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.native.wire import Resolve, Services, ServiceSummary
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, unpack
+from waypost._server.registry.observers import CheckListener
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.watcher import Reader, Watcher, WatchOptions
 from waypost._server.registry.restores import RECENT, Restore

@@ -17,7 +17,7 @@ from waypost._server.api.native import server
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
-from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.peers import PeerNodes
 from waypost._server.runtime.scheduler import (
     TIME_SLICE_S,
     Callback,

@@ -18,7 +18,7 @@ from waypost._server.features.checks.prober import PeerProbes
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.schedule import confirmation_delay_s
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime import ticker
 from waypost.errors import Unavailable
 from waypost.model import Instance

@@ -22,9 +22,9 @@ from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.silent_ports import ExpiredPorts
-from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.peers import NoPeers
 from waypost._server.registry.sessions.port_evidence import RETURN_NS, PortState
 from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, is_pickable

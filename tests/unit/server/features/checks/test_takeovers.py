@@ -17,9 +17,9 @@ from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.takeovers import TakeoverGuard, probes_of
-from waypost._server.registry.no_peers import NoPeers
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.peers import NoPeers
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 from waypost.model import SITE_KEY, Instance

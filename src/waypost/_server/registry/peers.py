@@ -1,17 +1,35 @@
 """The interfaces through which the log, the node and its APIs reach other nodes.
 
 The ``cluster`` package implements them, and so does ``no_peers`` for a node that runs in memory.
+
+The peers of a node that runs in memory, which other nodes cannot join.
+
+Count a node's native-protocol connections, and redirect clients to other nodes.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Protocol
+from typing import Final, Protocol
 
 from waypost._consensus.epochs.peer_messages import PeerMessage
 from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.versions import Build
 from waypost._server.transport.peer_frames import Admitted, Invited
+from waypost.errors import Invalid, Rejected, Unavailable
+
+# ruff: noqa: ARG002
+
+
+_IN_MEMORY: Final = (
+    "This node runs in memory, so other nodes cannot join it. Start it with --data-dir."
+)
+
+REBALANCE_NS: Final = 1_000_000_000
+"""How often the nodes compare their client counts in order to rebalance connections.
+
+Redirected clients normally reconnect within this interval, so the next comparison includes them.
+"""
 
 
 class LogPeers(Protocol):
@@ -183,3 +201,128 @@ class PeerNodes(PeerChannels, Protocol):
     async def close(self) -> None:
         """Close all peer connections."""
         ...
+
+
+def _not_connected(name: str) -> Unavailable:
+    return Unavailable(f"Node {name} is not connected, because this node has no peers.")
+
+
+class _EmptyChannel:
+    async def call(self, name: str, body: bytes, within_s: float = 0) -> bytes:
+        raise _not_connected(name)
+
+    async def call_all(self, body: bytes) -> list[bytes]:
+        return []
+
+    def broadcast(self, body: bytes) -> None:
+        """Do nothing, because the message has no recipient."""
+
+
+class NoPeers:
+    """An empty set of ``PeerNodes``. An operation that needs another node raises an error."""
+
+    are_possible = False
+    are_reachable = False
+    removal_reason = ""
+
+    @property
+    def security(self) -> PeerSecurity:
+        raise Rejected(
+            "This node has no data directory, so it cannot store or share a secret. Start it "
+            "with --data-dir."
+        )
+
+    def channel(self, method: str, on_message: Receiver) -> Channel:
+        return _EmptyChannel()
+
+    def accept(self, transport: asyncio.Transport, body: bytes) -> None:
+        transport.abort()
+
+    def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
+        raise Invalid(_IN_MEMORY, field="join")
+
+    def handle_claim(self, transport: asyncio.BaseTransport, body: bytes) -> None:
+        """Ignore the claim, because a node in memory cannot be a member that has lost its disk."""
+
+    async def handle(self, request: ClusterRequest) -> ClusterState:
+        raise Rejected(_IN_MEMORY)
+
+    async def all_seen(
+        self, service: str, revision: int, deadline_ms: int, instance_id: str = ""
+    ) -> Drained:
+        return Drained(revision, watchers=0, unseen=0, unreached=())
+
+    async def forward_renewal(self, name: str, session: str) -> None:
+        raise _not_connected(name)
+
+    def send_frame(self, nid: int, kind: int, body: bytes) -> bool:
+        return False
+
+    def clock_offset_s(self) -> float:
+        return 0.0
+
+    def members(self) -> list[MemberView]:
+        return []
+
+    def builds(self) -> dict[str, Build]:
+        return {}
+
+    def last_contact_ns(self, name: str) -> int:
+        return 0
+
+    @property
+    def serving(self) -> set[str]:
+        return set()
+
+    def learner_addresses(self) -> tuple[str, ...]:
+        return ()
+
+    def share_clients(self, own: int) -> list[str]:
+        return []
+
+    async def hand_over(self) -> None:
+        """Do nothing, because no other node could lead."""
+
+    async def close(self) -> None:
+        """Do nothing, because there are no connections."""
+
+
+class Clients:
+    """The connection count of a node, and the callbacks that redirect clients to other nodes."""
+
+    def __init__(self, now_ns: int) -> None:
+        self.connections = 0
+        """The number of open native connections."""
+        self.learner_addresses: tuple[str, ...] = ()
+        """The addresses of the learners that clients should use besides the members."""
+        self.on_move: list[Callable[[], None]] = []
+        """Callbacks that redirect all clients to another node."""
+        self.on_rebalance: list[Callable[[list[str]], None]] = []
+        """Callbacks that receive a list of addresses and redirect one client to each address."""
+        self._rebalanced_ns = now_ns
+
+    def connected(self) -> None:
+        """Increment the connection count after a native-protocol connection has opened."""
+        self.connections += 1
+
+    def disconnected(self) -> None:
+        """Decrement the connection count after a native-protocol connection has closed."""
+        self.connections -= 1
+
+    def move_all(self) -> None:
+        """Redirect all clients to another node."""
+        for move in self.on_move:
+            move()
+
+    def is_rebalance_due(self, now_ns: int) -> bool:
+        """Return whether it is time to compare client counts again."""
+        return now_ns - self._rebalanced_ns >= REBALANCE_NS
+
+    def rebalance(self, peers: PeerNodes, now_ns: int, *, is_ready: bool) -> None:
+        """Redirect surplus clients to the nodes that have fewer clients, if this node is ready."""
+        self._rebalanced_ns = now_ns
+        if is_ready:
+            addresses = peers.share_clients(self.connections)
+            for rebalance in self.on_rebalance:
+                rebalance(addresses)
+        self.learner_addresses = peers.learner_addresses()
