@@ -178,9 +178,9 @@ def announced(library: str, addresses: Sequence[Listening]) -> Generator[None]:
     The command would otherwise register a port that the import opens, such as one for metrics.
     """
     links: list[Link] = []
-    for name, owner in parent_registrars.items():
+    for name, registrar in parent_registrars.items():
         with suppress(OSError):  # The observers report the error.
-            link = Link(owner)
+            link = Link(registrar)
             links.append(link)
             settings = InstanceSettings(name, {}, {})
             link.send(State(os.getpid(), settings, "starting", library, tuple(addresses)))
@@ -216,12 +216,12 @@ def _running_trio() -> CallSoon | None:
 async def leave_async(leaving: Iterable[Observer], *, drain: bool) -> None:
     """Drain or deregister the observers' instances, without blocking the event loop.
 
-    An instance whose owner is a parent process is left to that parent.
+    An instance whose registrar is a parent process is left to that parent.
     """
-    owning = [
+    own = [
         observer for observer in leaving if hook_key(observer.hook.name) not in parent_registrars
     ]
-    if not owning:
+    if not own:
         return
 
     is_trio = _running_asyncio() is None and _running_trio() is not None
@@ -229,7 +229,7 @@ async def leave_async(leaving: Iterable[Observer], *, drain: bool) -> None:
         in_thread = sys.modules["trio"].to_thread.run_sync
     else:
         in_thread = sys.modules["asyncio"].to_thread
-    await in_thread(partial(leave_all, owning, drain=drain))
+    await in_thread(partial(leave_all, own, drain=drain))
 
 
 def addresses_of(sockets: Iterable[Any], is_tls: object = False) -> list[Listening]:

@@ -89,14 +89,14 @@ def _check_configuration(uwsgi: Any, hook: Hook) -> None:
         )
 
     # The server registers the instance itself, unless a parent such as ``waypost run`` does.
-    is_owner = hook_key(hook.name) not in parent_registrars
-    if is_owner and _values(uwsgi, *_HTTP_ROUTERS) and not _stops_gracefully(uwsgi):
+    is_registrar = hook_key(hook.name) not in parent_registrars
+    if is_registrar and _values(uwsgi, *_HTTP_ROUTERS) and not _stops_gracefully(uwsgi):
         raise SystemExit(
             "uWSGI would kill its HTTP router before Waypost can drain the instance. Replace "
             f'--http with --http-socket, or add --hook-master-start "{_GRACEFUL_STOP}".'
         )
 
-    needs_port = is_owner and hook.settings.get("port") is None
+    needs_port = is_registrar and hook.settings.get("port") is None
     if needs_port and not _values(uwsgi, *_HTTP_SOCKETS, *_HTTP_ROUTERS, "protocol"):
         raise SystemExit(
             "uWSGI is not listening for HTTP requests. Add --http-socket, or pass the port of its "

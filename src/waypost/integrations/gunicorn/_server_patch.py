@@ -85,7 +85,7 @@ def _restore_versions() -> None:
 
 
 def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
-    """Wrap ``Arbiter.start``, and make the master own each instance that has no owner yet."""
+    """Wrap ``Arbiter.start``, and make the master the registrar of instances without one."""
     original(*args, **kwargs)
 
     settings = [
@@ -97,34 +97,37 @@ def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
         settings.append(hook.settings)
 
     by_service = {hook_key(instance.name): instance for instance in settings}
-    unowned = [
+    unregistered = [
         instance for service, instance in by_service.items() if service not in parent_registrars
     ]
-    if unowned:
-        _own_in_master(arbiter, unowned)
+    if unregistered:
+        _register_in_master(arbiter, unregistered)
 
     # With socket activation, the sockets differ from the configuration.
     bound = [listener.getsockname() for listener in arbiter.LISTENERS]
     _announce(bound or arbiter.cfg.address)
 
 
-def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
-    """Make the master own the instances, and drain them before it stops."""
+def _register_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
+    """Make the master register the instances, and drain them before it stops."""
     from waypost._lifecycle.election import EmbeddedRegistrar
     from waypost._lifecycle.workers import SoleWorker
 
-    # ``SoleWorker`` means that no other process competes for the ownership of the instance.
-    owners = {
+    # ``SoleWorker`` means that no other process competes to register the instance.
+    registrars = {
         hook_key(instance.name): EmbeddedRegistrar.start(instance, SoleWorker())
         for instance in settings
     }
-    # The workers are forked later. They inherit this dictionary, and find their owner in it.
-    parent_registrars.update({service: owner.address for service, owner in owners.items()})
+    # The workers are forked later. They inherit this dictionary, and find their registrar.
+    parent_registrars.update(
+        {service: registrar.address for service, registrar in registrars.items()}
+    )
 
     def drain() -> None:
         """Drain all instances in parallel."""
         finished_flags = [
-            start_thread(partial(owner.stop, "drain"), "waypost drain") for owner in owners.values()
+            start_thread(partial(registrar.stop, "drain"), "waypost drain")
+            for registrar in registrars.values()
         ]
         for finished in finished_flags:
             finished.wait()
@@ -134,8 +137,8 @@ def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
     def halt(reason: str | None = None, exit_status: int = 0) -> None:
         """Record a crash if the master stops with an error, as when a worker cannot boot."""
         if exit_status:
-            for owner in owners.values():
-                owner.server.crash = f"gunicorn exited with code {exit_status}"
+            for registrar in registrars.values():
+                registrar.server.crash = f"gunicorn exited with code {exit_status}"
         original_halt(reason, exit_status)
 
     arbiter.halt = halt
@@ -145,7 +148,7 @@ def _own_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
 
 
 def _init_worker(user_callback: Any, worker: Any) -> None:
-    """Run the user's ``post_worker_init``, and make the worker report its state to the owner."""
+    """Run the user's ``post_worker_init``, and make the worker report to the registrar."""
     user_callback(worker)
     _connect_stop_signal(worker)
     if not _is_observed_by_other_patch(worker):
