@@ -89,7 +89,7 @@ class Applied(msgspec.Struct):
     silenced: list[Suspect] = []
     """The reports of silent sessions, except those that were out of date."""
     crashed: list[Record] = []
-    """The last records of the instances that have crashed (see ``catalog.crashes``)."""
+    """The last records of the instances that have crashed (see ``instances/crashes.py``)."""
     removed_by_nomad: list[tuple[InstanceKey, str]] = []
     """The instances that an identity with a ``nomad`` grant removed, each with its owner's name."""
     registered_again: list[InstanceKey] = []

@@ -14,7 +14,6 @@ from waypost.errors import Rejected, WaypostError
 
 
 def own_build() -> Build:
-    """Return the build of this process."""
     return Build(exact_version(), NEWEST)
 
 

@@ -30,8 +30,6 @@ EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "wri
 
 
 class ConsensusEvent(msgspec.Struct, omit_defaults=True):
-    """A consensus event on one node."""
-
     time_ms: float
     """The event's time: monotonic on its node, and Unix time in a gathered report."""
     node: str
@@ -71,7 +69,6 @@ class ConsensusTrace:
         self.events: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
         self.writes: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
         self.traced_write: ConsensusEvent | None = None
-        """The write that is currently being traced."""
         self.elections = 0
         """The number of times that the leader or its round has changed."""
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
@@ -82,7 +79,6 @@ class ConsensusTrace:
         """The monotonic time and the duration of each of the latest syncs, in seconds."""
 
     def synced(self, seconds: float) -> None:
-        """Record the duration of a disk sync."""
         self.syncs[bisect_left(SYNC_BUCKETS_S, seconds)] += 1
         self._latest_syncs.append((monotonic(), seconds))
 

@@ -1,18 +1,10 @@
 """A registry node, which connects the catalog to its log.
 
-An API submits a write with ``offer``. If this node may append to the log, the write joins the open
-batch, which is appended as soon as the previous batch is on disk. Otherwise the write is forwarded
-to the leader.
-
-The engine delivers each entry once it is committed. The replica applies the entry and responds to
-the client. The node then invalidates the cached responses of the changed services and notifies
-their watchers. Everything runs on one event loop, except for disk I/O, which has its own thread.
+An API submits a write with ``offer``. The engine delivers each entry to ``committed``, which
+applies it and notifies the other components. Everything runs on one event loop, except for disk
+I/O, which has its own thread.
 
 Invariant: APIs never observe a partially applied entry.
-
-The *engine* stores and replicates the log, with Waypost's own consensus or with etcd. A node is
-*cut off* while it has no contact with a quorum. A registry is *secured* once it has left the open
-security mode, in which no grants are checked.
 """
 
 import asyncio
@@ -46,8 +38,6 @@ from waypost.model import Attachment, Revision
 
 
 class Startup(NamedTuple):
-    """When and how a node started."""
-
     started_ns: int
     waits_until_secured: bool = False
     """Whether clients must wait until the registry is secured."""
@@ -83,25 +73,18 @@ class Node:
 
         self.catalog = catalog
         self.replica = Replica(catalog, report_to_loop)
-        """Applies the committed entries to the catalog."""
         self.problems = Problems(clock())
         self.observers = Observers(catalog, self.problems, clock())
-        """The caches and watches that are notified of each change to the catalog."""
         self.startup = Startup(clock())
 
         self.writes = WriteQueue(
             self.replica, clock, wall_ms, asyncio.get_running_loop(), self._send_frame
         )
         self.offer = self.writes.offer
-        """Queue a write (see ``WriteQueue.offer``)."""
         self.pending_results = PendingResults()
-        """Counts the results of health checks that the node is writing for its tenants."""
         self.awaited = AwaitedWrites()
-        """Resolves the futures of the pending writes when they complete, fail or time out."""
         self.restore = Restore(self.writes, clock)
-        """The state of the registry's last restore from a backup."""
         self.freshness = Freshness(name, clock)
-        """Tracks how far this node lags behind the log, and whether it has a quorum."""
         self.clients = Clients(clock())
 
         self.on_new_access: list[Callable[[], None]] = []
@@ -124,12 +107,10 @@ class Node:
             hold_ms=self.settings.silent_hold_ms,
         )
         self.sessions = self.liveness.sessions
-        """The sessions that this node keeps alive."""
         self.native_addresses: tuple[str, ...] = ()
         """The native address of each cluster member, or empty for a single-node cluster."""
 
         self.admission = Admission()
-        """Rejects requests while too many writes are pending."""
         self._engine: Engine | None = None
         """The log engine, or None until ``start``."""
         self._is_leaving = False
@@ -354,12 +335,10 @@ class Node:
 
     @property
     def revision(self) -> Revision:
-        """The revision of this node's catalog."""
         return self.catalog.revision
 
     @property
     def age_ms(self) -> int:
-        """An upper bound on how far this node lags behind the committed log."""
         return self.freshness.age_ms()
 
     @property
@@ -418,7 +397,7 @@ class Node:
         return tracked
 
     def tracked_session(self, session: str) -> TrackedSession | None:
-        """Return a session that this node owns, or None if the session has moved or is silent."""
+        """Return a session that is attached to this node, or None if it has moved or is silent."""
         tracked = self.sessions.find(session)
         in_catalog = self.catalog.sessions.find(session)
         if tracked is None or in_catalog is None or in_catalog.attachment != tracked.attachment:
@@ -428,7 +407,6 @@ class Node:
     # Periodic work
 
     def tick(self) -> None:
-        """Run the node's periodic work."""
         now = self.clock()
         self.problems.tick(now)
         self.freshness.tick(now)
@@ -515,10 +493,7 @@ class Node:
 
     @property
     def is_coordinator(self) -> bool:
-        """Whether this node does the work that only one node may do.
-
-        That node is the leader, or the elected expirer on the etcd engine.
-        """
+        """Whether this node is the leader, or the elected expirer on the etcd engine."""
         engine = self.engine
         return engine.is_expirer if engine.status.role == "member" else self.leader == self.name
 

@@ -2,8 +2,6 @@
 
 An observer that raises an exception affects no other one, and becomes a problem of the node. A
 cache is then emptied, a watcher gets a snapshot, and a listener gets the changed names again.
-
-Notify a node's features and APIs of changes to health checks.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -41,26 +39,6 @@ The spare entries serve names that are not in the catalog, such as the addresses
 _Listener = Callable[[Collection[ServiceName]], None]
 
 
-class CheckEvents:
-    """Dispatches the check changes of each log entry to the listeners."""
-
-    def __init__(self, problems: Problems) -> None:
-        self._guard = problems.guard
-        self.listeners: list[CheckListener] = []
-        """Callbacks that run when an entry changes a check or a node (see ``ReadView.on_checks``).
-        """
-
-    def applied(self, index: Revision, applied: Applied) -> None:
-        if applied.rechecked:
-            services = list(applied.rechecked)
-            for listener in list(self.listeners):
-                self._guard(listener, index, services)
-
-    def restored(self, catalog: Catalog) -> None:
-        for listener in list(self.listeners):
-            self._guard(listener, catalog.revision, [*catalog.service_names(), ""])
-
-
 class Observers:
     """The observers of a node's catalog. Caches are invalidated before watchers are notified."""
 
@@ -72,10 +50,11 @@ class Observers:
         self.roles = RoleIndex(catalog)
         self.watches = Watches(catalog, scheduler().run, problems.crashed)
         self.key_waits = KeyWaits()
-        self.check_events = CheckEvents(problems)
         self.consumers = Consumers()
         self.on_services_changed: list[_Listener] = []
         """Callbacks that receive the names of changed services before the watchers are notified."""
+        self.on_checks_changed: list[CheckListener] = []
+        """Callbacks that run when an entry changes a check or a node (see ``ReadView``)."""
         self.on_applied: list[Callable[[Revision, Applied], None]] = []
         """Callbacks that run after every log entry. They must be fast, because writes wait."""
         self._missed: dict[_Listener, set[ServiceName]] = {}
@@ -96,7 +75,11 @@ class Observers:
             if not guard(self.watches.publish, applied.entry, applied.rerouted):
                 self.watches.suspend_all()
 
-        self.check_events.applied(index, applied)
+        if applied.rechecked:
+            services = list(applied.rechecked)
+            for listener in list(self.on_checks_changed):
+                guard(listener, index, services)
+
         for callback in self.on_applied:
             guard(callback, index, applied)
 
@@ -120,7 +103,8 @@ class Observers:
         if not self._guard(self.watches.replace, catalog):
             self.watches.suspend_all()
 
-        self.check_events.restored(catalog)
+        for listener in list(self.on_checks_changed):
+            self._guard(listener, catalog.revision, [*catalog.service_names(), ""])
         self._guard(self.key_waits.wake_all)
 
     def tick(self, now_ns: int) -> None:

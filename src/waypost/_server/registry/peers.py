@@ -1,10 +1,6 @@
-"""The interfaces through which the log, the node and its APIs reach other nodes.
+"""The interfaces through which a node reaches other nodes, and moves its clients to them.
 
-The ``cluster`` package implements them, and so does ``no_peers`` for a node that runs in memory.
-
-The peers of a node that runs in memory, which other nodes cannot join.
-
-Count a node's native-protocol connections, and redirect clients to other nodes.
+The ``cluster`` package implements them, and so does ``NoPeers`` for a node that runs in memory.
 """
 
 import asyncio
@@ -150,7 +146,7 @@ class PeerNodes(PeerChannels, Protocol):
         ...
 
     async def forward_renewal(self, name: str, session: str) -> None:
-        """Forward a session renewal to the node that owns the session."""
+        """Forward a renewal to the node that the session is attached to."""
         ...
 
     def send_frame(self, nid: int, kind: int, body: bytes) -> bool:
@@ -302,20 +298,16 @@ class Clients:
         self._rebalanced_ns = now_ns
 
     def connected(self) -> None:
-        """Increment the connection count after a native-protocol connection has opened."""
         self.connections += 1
 
     def disconnected(self) -> None:
-        """Decrement the connection count after a native-protocol connection has closed."""
         self.connections -= 1
 
     def move_all(self) -> None:
-        """Redirect all clients to another node."""
         for move in self.on_move:
             move()
 
     def is_rebalance_due(self, now_ns: int) -> bool:
-        """Return whether it is time to compare client counts again."""
         return now_ns - self._rebalanced_ns >= REBALANCE_NS
 
     def rebalance(self, peers: PeerNodes, now_ns: int, *, is_ready: bool) -> None:

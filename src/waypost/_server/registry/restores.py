@@ -1,12 +1,11 @@
 """Record in the log that the registry was restored from a backup, and track the time after that.
 
-The instances in a backup may have stopped long ago. The ``MarkRestored`` command therefore marks
-them as *unconfirmed* until their providers return. For a short time after the restore, lookups
-without a confirmed instance fail, so that clients keep their own, newer caches.
-
 Every restore and disaster recovery gives the registry a new cluster id. Each of its nodes proposes
 ``MarkRestored`` until the catalog has that id, and meanwhile accepts no other writes. Otherwise,
-the command could mark an instance whose provider has already confirmed it.
+the command could mark an instance as unconfirmed whose provider has already confirmed it.
+
+For a short time after the restore, lookups without a confirmed instance fail, so that clients keep
+their own, newer caches.
 """
 
 import asyncio

@@ -15,8 +15,6 @@ A limit is needed because every node holds the whole store in memory and writes 
 
 
 class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Settings of a node that are fixed when it starts."""
-
     data_dir: str = ""
     """The data directory, or empty for an in-memory node. ``open_node`` sets this field."""
     address: str = ""
@@ -26,7 +24,6 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     site: str = DEFAULT_SITE
     """The lowercase name of the local site."""
     keys_bytes_max: int = KEYS_BYTES_MAX
-    """The size limit of the key-value store."""
     silent_hold_ms: int = HOLD_MS
     """The longest time for which a silent instance is kept. The leader's value applies."""
     shut_out: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Turn a catalog into the frames of a snapshot (see ``snapshot_frames``).
+"""Turn a catalog into the frames of a snapshot.
 
 The frames appear in this order:
 

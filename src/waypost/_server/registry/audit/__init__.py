@@ -1,1 +1,5 @@
-"""The audit log of changes and the access log of one node, and how long their files are kept."""
+"""The audit log of changes and the access log of one node.
+
+``trail`` turns the applied entries and the events of clients into lines, which ``line_files``
+stores.
+"""

@@ -1,27 +1,13 @@
-"""Track a node's client connections, and the identity and the limits that apply to each.
+"""Authenticate a node's client connections, and find the limits that apply to each.
 
 All APIs use this module, so the following rules are implemented in one place:
 
-- A client's credentials are checked, as is its use of TLS (see ``authentication``).
+- A client's credentials are checked, as is its use of TLS.
 - A connection counts toward its identity's limits, or toward its network's limits until it
-  authenticates. ``account_table`` finds the right counters, and ``holdings`` does the counting.
+  authenticates. ``AccountTable`` finds the right counters, and ``holdings`` does the counting.
 - A proxy may share an HTTP, xDS or Nacos connection among tenants, so there only a request or a
   stream has an identity.
 - The memory that a connection holds counts in the same way, even if authentication is off.
-
-An *account* is the name of the identity or network that a connection counts toward, and a ``Usage``
-holds the counters of one account. Authentication is *enforced* once tokens are required.
-
-Find the principal for a client's credentials, and decide whether the client may use plaintext.
-
-A *principal* is the identity that a client acts as. The security mode is "open" until the registry
-is secured, then "mixed" while tokens are optional, and "enforced" once they are required.
-
-Find the account that a client counts toward, and the counters of that account.
-
-An *account* is the name of an identity or, for clients without a token, of a network. A ``Usage``
-holds its counters. Accounts are grouped into *tenants*, which have limits (see ``tenants``). A
-*principal* is the identity that an authenticated client acts as.
 """
 
 import asyncio
@@ -70,158 +56,10 @@ _recent_sha256_of: Final = lru_cache(64)(sha256_of)
 NATIVE: Final = "native"
 
 
-def find_principal(
-    node: Node, token: str, token_hashes: Sequence[bytes], *, is_local: bool
-) -> Principal | None:
-    """Return the principal for some credentials, or None for an anonymous client.
-
-    Args:
-        node: The node whose identities are searched.
-        token: The client's token, or an empty string. It takes precedence over ``token_hashes``.
-        token_hashes: The hashes of the tokens that the client's certificate or login stands for.
-        is_local: Whether the request comes from this machine and not through a proxy.
-
-    Raises:
-        Unauthenticated: The token is unknown or has expired, or a required token is missing.
-    """
-    if token_hashes and not token:
-        principal: Principal | None = Principal(node.writes, _best_hash(node, token_hashes))
-    else:
-        principal = principal_of(node, token, is_local=is_local)
-
-    # An identity with a rule name belongs to a workload that logged in by a trust rule. After an
-    # outage, the catalog keeps its expired token for a moment, but only for open connections.
-    if principal is not None and rule_name_of(principal.identity.name):
-        has_expired = has_passed(node, principal.until_ms)
-        if has_expired and not node.is_cut_off:  # Without a quorum, it could get no new token.
-            raise IdentityExpired(principal.identity.name)
-    return principal
-
-
-def _best_hash(node: Node, token_hashes: Sequence[bytes]) -> bytes:
-    """Prefer a valid hash, then an expired one, which gives a better error than an unknown one."""
-    identities = node.catalog.identities
-    for table in identities.by_token_hash, identities.by_expired_hash:
-        for token_hash in token_hashes:
-            if token_hash in table:
-                return token_hash
-    return token_hashes[0]
-
-
-def check_plaintext(
-    node: Node,
-    principal: Principal | None,
-    address: str,
-    way_to_tls: str | None,
-    warnings: AccessWarnings,
-) -> None:
-    """Raise ``Denied`` unless a client on another machine may connect without TLS.
-
-    Args:
-        node: The node that the client has connected to.
-        principal: The client's principal, or None if the client is anonymous.
-        address: The client's address.
-        way_to_tls: How to reach the TLS port of the client's protocol, or None if it has none.
-        warnings: The warnings that record a token which was sent in plaintext.
-    """
-    mode = node.catalog.mode
-    if mode == "open":
-        return
-    if way_to_tls is None and not node.keys.fingerprint:
-        return  # A node without a certificate cannot offer TLS.
-
-    has_sent_token = principal is not None and principal.has_token
-    if mode == "mixed" and not has_sent_token:
-        return
-
-    if principal is not None and has_sent_token:
-        warnings.exposed(principal, address)
-    # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
-    # plaintext first.
-    raise Denied(
-        "This registry requires a token and accepts tokens from other machines only over "
-        f"TLS. {way_to_tls or _USE_FINGERPRINT}"
-    )
-
-
-class AccountTable:
-    """The counters of the accounts on one node, or on an agent if ``node`` is None."""
-
-    def __init__(self, limits: Limits, ledger: Ledger, node: Node | None) -> None:
-        self.limits = limits
-        self._ledger = ledger
-        self._node = node
-        self._by_identity: dict[str, Usage] = {}
-        """The counters of identities, which are kept between their connections."""
-        self._in_use: WeakValueDictionary[str, Usage] = WeakValueDictionary()
-        """The counters from ``usage_of_account``, which vanish with their last reference."""
-
-    def network_of(self, address: str) -> str:
-        """Return the key that groups the clients at an address.
-
-        An agent treats all loopback addresses as one, because a local program can use any of them.
-        """
-        return "127.0.0.1" if self._node is None and is_loopback(address) else network_of(address)
-
-    def usage_of_client(self, principal: Principal | None, address: str) -> Usage | None:
-        """Return the usage counters of a principal, or of the client's network if it has no token.
-
-        Return None for an admin, because admins have no limits.
-        """
-        if principal is None or not principal.has_token:
-            # Where a node needs no token, each network is a tenant of its own. In enforced mode
-            # and on an agent, all clients without a token share the limits of one tenant.
-            is_tenant = self._node is not None and not self._node.catalog.identities.is_enforced
-            return self.usage_of_account(account_at(self.network_of(address), is_tenant=is_tenant))
-
-        if principal.identity.grants.admin:
-            return None
-
-        account = principal.identity.name
-        if account not in self._by_identity:
-            self._forget_revoked()
-            self._by_identity[account] = self._new_usage(account)
-        return self._by_identity[account]
-
-    def scheduler_account(self, token: str, address: str) -> str:
-        """Return the account under which a request waits for its turn, before it is authenticated.
-
-        The account is "" unless authentication is enforced.
-        """
-        if self._node is None:
-            return ""
-        identities = self._node.catalog.identities
-        if not identities.is_enforced:
-            return ""
-
-        name = identities.by_token_hash.get(_recent_sha256_of(token)) if token else None
-        return name or account_at(self.network_of(address))
-
-    def usage_of_account(self, account: str) -> Usage:
-        """Return the counters of an account, which exist only while they are in use."""
-        usage = self._in_use.get(account)
-        if usage is None:
-            usage = self._new_usage(account)
-            self._in_use[account] = usage
-        return usage
-
-    def _forget_revoked(self) -> None:
-        """Drop the counters of revoked identities, once they outnumber the existing ones."""
-        assert self._node is not None, "Only a node authenticates its clients."
-        names = self._node.catalog.identities.by_name
-        if len(self._by_identity) > 2 * len(names):
-            self._by_identity = {
-                name: usage for name, usage in self._by_identity.items() if name in names
-            }
-
-    def _new_usage(self, account: str) -> Usage:
-        return Usage(account, self.limits, self._ledger)
-
-
 class ClientInfo(Holder):
     """The address, protocol and principal of a connection, or of its current request.
 
-    A *principal* is the identity that a client acts as. An API uses this object in these steps:
+    An API uses this object in these steps:
 
     1. ``ConnectionTracker.enter`` creates it when a connection opens.
     2. ``count_as_unauthenticated`` applies the limits of the client's network.
@@ -503,7 +341,6 @@ class ConnectionTracker(Holdings):
         super().__init__(limits, files, clock)
         self._node = node
         self.present: set[ClientInfo] = set()
-        """The open connections."""
         if node is not None:
             self.clients = SeenClients(node, self.present, clock)
             self.departures = Departures(node)
@@ -525,7 +362,6 @@ class ConnectionTracker(Holdings):
 
     @property
     def is_enforced(self) -> bool:
-        """True if clients must authenticate."""
         return self._node is not None and self._node.catalog.identities.is_enforced
 
     def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> ClientInfo:
@@ -555,3 +391,151 @@ def host_of(end: tuple[str, int] | str | None) -> str:
     if end is None:
         return ""
     return end[0] if isinstance(end, tuple) else "127.0.0.1"
+
+
+def find_principal(
+    node: Node, token: str, token_hashes: Sequence[bytes], *, is_local: bool
+) -> Principal | None:
+    """Return the principal for some credentials, or None for an anonymous client.
+
+    Args:
+        node: The node whose identities are searched.
+        token: The client's token, or an empty string. It takes precedence over ``token_hashes``.
+        token_hashes: The hashes of the tokens that the client's certificate or login stands for.
+        is_local: Whether the request comes from this machine and not through a proxy.
+
+    Raises:
+        Unauthenticated: The token is unknown or has expired, or a required token is missing.
+    """
+    if token_hashes and not token:
+        principal: Principal | None = Principal(node.writes, _best_hash(node, token_hashes))
+    else:
+        principal = principal_of(node, token, is_local=is_local)
+
+    # An identity with a rule name belongs to a workload that logged in by a trust rule. After an
+    # outage, the catalog keeps its expired token for a moment, but only for open connections.
+    if principal is not None and rule_name_of(principal.identity.name):
+        has_expired = has_passed(node, principal.until_ms)
+        if has_expired and not node.is_cut_off:  # Without a quorum, it could get no new token.
+            raise IdentityExpired(principal.identity.name)
+    return principal
+
+
+def _best_hash(node: Node, token_hashes: Sequence[bytes]) -> bytes:
+    """Prefer a valid hash, then an expired one, which gives a better error than an unknown one."""
+    identities = node.catalog.identities
+    for table in identities.by_token_hash, identities.by_expired_hash:
+        for token_hash in token_hashes:
+            if token_hash in table:
+                return token_hash
+    return token_hashes[0]
+
+
+def check_plaintext(
+    node: Node,
+    principal: Principal | None,
+    address: str,
+    way_to_tls: str | None,
+    warnings: AccessWarnings,
+) -> None:
+    """Raise ``Denied`` unless a client on another machine may connect without TLS.
+
+    Args:
+        node: The node that the client has connected to.
+        principal: The client's principal, or None if the client is anonymous.
+        address: The client's address.
+        way_to_tls: How to reach the TLS port of the client's protocol, or None if it has none.
+        warnings: The warnings that record a token which was sent in plaintext.
+    """
+    mode = node.catalog.mode
+    if mode == "open":
+        return
+    if way_to_tls is None and not node.keys.fingerprint:
+        return  # A node without a certificate cannot offer TLS.
+
+    has_sent_token = principal is not None and principal.has_token
+    if mode == "mixed" and not has_sent_token:
+        return
+
+    if principal is not None and has_sent_token:
+        warnings.exposed(principal, address)
+    # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
+    # plaintext first.
+    raise Denied(
+        "This registry requires a token and accepts tokens from other machines only over "
+        f"TLS. {way_to_tls or _USE_FINGERPRINT}"
+    )
+
+
+class AccountTable:
+    """The counters of the accounts on one node, or on an agent if ``node`` is None."""
+
+    def __init__(self, limits: Limits, ledger: Ledger, node: Node | None) -> None:
+        self.limits = limits
+        self._ledger = ledger
+        self._node = node
+        self._by_identity: dict[str, Usage] = {}
+        """The counters of identities, which are kept between their connections."""
+        self._in_use: WeakValueDictionary[str, Usage] = WeakValueDictionary()
+        """The counters from ``usage_of_account``, which vanish with their last reference."""
+
+    def network_of(self, address: str) -> str:
+        """Return the key that groups the clients at an address.
+
+        An agent treats all loopback addresses as one, because a local program can use any of them.
+        """
+        return "127.0.0.1" if self._node is None and is_loopback(address) else network_of(address)
+
+    def usage_of_client(self, principal: Principal | None, address: str) -> Usage | None:
+        """Return the usage counters of a principal, or of the client's network if it has no token.
+
+        Return None for an admin, because admins have no limits.
+        """
+        if principal is None or not principal.has_token:
+            # Where a node needs no token, each network is a tenant of its own. In enforced mode
+            # and on an agent, all clients without a token share the limits of one tenant.
+            is_tenant = self._node is not None and not self._node.catalog.identities.is_enforced
+            return self.usage_of_account(account_at(self.network_of(address), is_tenant=is_tenant))
+
+        if principal.identity.grants.admin:
+            return None
+
+        account = principal.identity.name
+        if account not in self._by_identity:
+            self._forget_revoked()
+            self._by_identity[account] = self._new_usage(account)
+        return self._by_identity[account]
+
+    def scheduler_account(self, token: str, address: str) -> str:
+        """Return the account under which a request waits for its turn, before it is authenticated.
+
+        The account is "" unless authentication is enforced.
+        """
+        if self._node is None:
+            return ""
+        identities = self._node.catalog.identities
+        if not identities.is_enforced:
+            return ""
+
+        name = identities.by_token_hash.get(_recent_sha256_of(token)) if token else None
+        return name or account_at(self.network_of(address))
+
+    def usage_of_account(self, account: str) -> Usage:
+        """Return the counters of an account, which exist only while they are in use."""
+        usage = self._in_use.get(account)
+        if usage is None:
+            usage = self._new_usage(account)
+            self._in_use[account] = usage
+        return usage
+
+    def _forget_revoked(self) -> None:
+        """Drop the counters of revoked identities, once they outnumber the existing ones."""
+        assert self._node is not None, "Only a node authenticates its clients."
+        names = self._node.catalog.identities.by_name
+        if len(self._by_identity) > 2 * len(names):
+            self._by_identity = {
+                name: usage for name, usage in self._by_identity.items() if name in names
+            }
+
+    def _new_usage(self, account: str) -> Usage:
+        return Usage(account, self.limits, self._ledger)

@@ -1,10 +1,7 @@
 """Count the files and the memory that client connections hold, and enforce the limits on them.
 
-Each connection counts toward an *account*, which is the client's identity or, without a token, its
-address. A ``Usage`` has the counters of one account. Accounts are grouped into *tenants* (see
-``tenants``), and ``connections`` decides which account a connection counts toward.
-
-A connection holds three things, which are counted separately:
+``connections`` decides which account a connection counts toward. A connection holds three things,
+which are counted separately:
 
 - *Units*: one of each resource in ``Holdings.connection_limits``, such as one file descriptor.
 - *Bytes*: its unfinished requests (the resource ``UNFINISHED``) and its watches (``WATCHED``).

@@ -1,36 +1,16 @@
 """Limit each tenant's use of a node, so that one tenant cannot starve the others.
 
-A client counts toward an *account*, which is its identity or, without a token, its address. Each
-account belongs to a *tenant*. A named identity is a tenant of its own, whereas all workloads that
-log in by one trust rule form one tenant (see ``tenants``). Admins have no limits.
+Admins have no limits. If several tenants use one limit, or several accounts use their tenant's
+limit, each gets a share (see ``tenants``). ``fair_room(free, held)`` returns what is unused of it.
 
-If several tenants use one limit, or several accounts use their tenant's limit, each gets a *share*:
-it may hold no more than it leaves free. Of 100 units, the first can take 50, and the next 25.
+- ``Usage`` counts the resources that an account holds, such as connections. A resource is
+  identified by its name in error messages, such as "file descriptors".
+- ``WriteUsage`` limits the commands and bytes that are *pending*, from their submission until their
+  result is known. These limits apply to each tenant, and to the whole node.
+- It also gives a tenant a budget of commands for each *window*. When the budget is used up, the
+  next window can start, but no earlier than a second after the start of the current one.
 
-This module counts the resources that clients hold, such as connections. A resource is identified by
-its name in error messages, such as "file descriptors". Writes are limited in ``write_limits``, and
-stored data when the log is applied (see ``catalog.ownership``).
-
-The counters behind the limits that ``limits`` and ``write_limits`` enforce.
-
-Each client counts toward an *account* (an identity or an address), and accounts are grouped into
-*tenants* (see ``tenants``). A write is *pending* from its submission until its result is known.
-
-Build the error for a client that has reached a limit of its account or its tenant.
-
-Limit the pending writes and the write rate of each tenant.
-
-A client counts toward an *account*, and each account belongs to a *tenant* (see ``tenants``). An
-account is a *subject* if its tenant has other accounts too, like the workloads of one trust rule.
-A subject may use only a *share* of its tenant's limits: no more than it leaves free, so at most 50
-of 100 units. ``fair_room(free, held)`` returns how much of a share is still unused.
-
-There are two limits:
-
-- A write is *pending* until its result is known. The pending commands and their bytes are limited
-  for each tenant, and for the whole node, of which each tenant gets a share.
-- A tenant has a budget of commands for each *window*. When the budget is used up, the next window
-  can start, but no earlier than a second after the start of the current one.
+Stored data is limited when the log is applied (see ``catalog.quotas``).
 """
 
 from collections.abc import Callable, Generator
@@ -245,7 +225,6 @@ class WriteUsage:
         of_node.bytes += size
 
     def end(self, commands: int, size: int) -> None:
-        """Stop counting a write as pending."""
         of_tenant = self._tenant.pending
         of_node = self._ledger.pending
 
@@ -375,7 +354,6 @@ class Usage:
         counts.add(self.account, count)
 
     def give_back(self, resource: str, count: int = 1) -> None:
-        """Release units that were reserved with ``take``."""
         self._ledger.resources[resource].add(self.account, -count)
 
     def bytes_max(self, resource: str) -> int:

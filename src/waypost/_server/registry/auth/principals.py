@@ -1,4 +1,4 @@
-"""Authenticate requests and check the principal's permissions.
+"""Check a principal's permissions, and queue its writes.
 
 An API looks up the principal once per connection or request. Anonymous clients have no principal
 unless authentication is enforced, so an open registry pays nothing for these checks.
@@ -6,11 +6,6 @@ unless authentication is enforced, so an open registry pays nothing for these ch
 Each write is logged with the name and generation of its identity. If the identity is changed or
 revoked before the write is applied, the catalog rejects the write. Its permissions are then checked
 again here, and it is retried.
-
-An *identity* is a name with *grants* (permissions) in the catalog, and its *generation* tells its
-versions apart. A *principal* is a client that acts as an identity. The security mode is "open"
-(grants are not checked), "mixed" (tokens are optional, but the grants of a token are checked) or
-"enforced" (every client is checked).
 """
 
 import copy
@@ -154,12 +149,10 @@ class Principal:
         self.usage: Usage | None = None
         """The counters that track this principal's resource usage, or None if no limits apply."""
         self.needs = Needs()
-        """The permissions that the client has used (see ``needs``)."""
         self.last_request = LastRequest()
         self.session = ""
         """The session that is attached to the client's native connection, if any."""
         self._acts_for: ActFor | None = None
-        """The cached value of ``acts_for``."""
         self._allowed: set[tuple[str, str]] = set()
         """The commands allowed since the last ``refresh``, keyed by ``permission_cache_key``."""
         self.refresh()
@@ -453,7 +446,6 @@ def identity_name(principal: Principal | None) -> str:
 
 
 def identity_grants(principal: Principal | None) -> Grants:
-    """Return the grants of a principal's identity, which are empty without a principal."""
     return Grants() if principal is None else principal.identity.grants
 
 

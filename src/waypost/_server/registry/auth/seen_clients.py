@@ -4,18 +4,9 @@ A client with a connection of its own is listed until the connection closes, so 
 is not listed. A *polling* client, such as an HTTP client, may be disconnected between its requests
 and never reports that it has stopped. It is listed for ``RECENT_S`` after its last request.
 
-A client's *needs* are the permissions that it has used (see ``needs``). Its *insecure reason* is
-``NO_TOKEN`` or ``NO_TLS`` if enforced authentication would reject it, and is otherwise empty.
-
-Remember which services the recently disconnected native clients have looked up.
-
-Before a permission is taken away, ``features/access/in_use`` looks for clients that still need it.
-A client that has moved to another node has recorded nothing there yet, so the check also considers
-what the client has looked up on its previous connection.
-
-Record the permissions that DNS clients have used, which are called their needs.
-
-A DNS query has no credentials, so the grants of the identity ``dns`` apply to all DNS clients.
+A client's *insecure reason* is ``NO_TOKEN`` or ``NO_TLS`` if enforced authentication would reject
+it, and is otherwise empty. A DNS query has no credentials, so the grants of the identity ``dns``
+apply to all DNS clients.
 """
 
 import asyncio
@@ -164,7 +155,6 @@ class SeenClients:
         """
         self.dns = DnsNeeds(node)
         self._expired_ns = clock()
-        """The time at which ``_expire`` last removed old entries."""
         node.on_tick.append(self._expire)
 
     def http_needs_of(self, identity: str) -> Needs:
@@ -210,7 +200,6 @@ class SeenClients:
                 self._drop((name, address, protocol, reason, older.sha256))
 
     def _drop(self, key: _Key) -> None:
-        """Remove a polling client, if it is listed."""
         known = self._recent.pop(key, None)
         if known is not None:
             last, _ = known
@@ -327,15 +316,19 @@ def first_lines(lines: Iterable[str]) -> list[str]:
 
 
 class Departures:
-    """The native clients that have disconnected from one node most recently."""
+    """The lookups of the native clients that have disconnected from one node most recently.
+
+    A client that has moved to another node has recorded nothing there yet, so the check of a change
+    to permissions also considers what it has looked up on its previous connection.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.by_tenant: dict[str, dict[str, SeenClient]] = {}
-        """The clients by tenant (a group of identities) and then by client id, oldest first."""
+        """The clients by tenant and then by client id, oldest first."""
 
     def add(self, client: ClientDescription) -> None:
-        """Keep a native client's lookups, because its next connection starts without a record."""
+        """Keep a native client's lookups, because its next connection starts without any."""
         principal = client.principal
         if principal is None:
             return

@@ -1,24 +1,4 @@
-"""The basic operations of the registry, which all APIs and features share.
-
-Writes go through the log and return their outcomes. Reads go through the ``ReadView`` that
-``NodeRegistry.view`` returns.
-
-The native API encodes its own writes and submits them to the node in bulk. All other APIs call the
-coroutines of ``NodeRegistry``.
-
-An instance is either permanent or kept alive by a session. The session of a native client lasts as
-long as its connection. An instance that is registered here with a TTL gets a session of its own,
-called a *lease* (see ``leases``).
-
-Other terms:
-
-- The *principal* is the authenticated identity of the current request, or None if there is none.
-- An *incarnation* is a number that distinguishes the successive registrations of one instance id.
-
-The operations on the registry as a whole: backups, and changes to the cluster.
-
-Each operation checks the permissions of ``PRINCIPAL``, the identity of the current request.
-"""
+"""The operations on instances, on arbitrary commands and on the registry as a whole."""
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping
@@ -57,67 +37,6 @@ from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied
 from waypost.model import Cause, Health, Revision, is_resolvable
 from waypost.model._limits import ITEMS_MAX
-
-
-class AdminOperations:
-    """The administrative operations of one node."""
-
-    def __init__(
-        self,
-        node: Node,
-        cluster_version: ClusterVersion,
-        write: Callable[[list[Command]], Coroutine[None, None, Outcomes]],
-    ) -> None:
-        self._node = node
-        self._cluster_version = cluster_version
-        self._write = write
-
-    async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
-        """Take a snapshot, and return its revision and the chunks of the snapshot file."""
-        require_request(wire.BACKUP, "take a snapshot")
-        # In mixed mode, where tokens are still optional, a client without a token has no principal
-        # and passes the check above.
-        if PRINCIPAL.get() is None and self._node.catalog.mode == "mixed":
-            raise Denied("Taking a snapshot requires an admin token.")
-        if consistency == "linearizable":
-            await self._node.barrier()
-
-        revision, chunks = self._node.dump()
-        snap = SnapshotMeta(index=revision, ballot=NO_BALLOT, kind=KIND_BATCH, chain=0)
-        return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
-
-    async def cluster(self, request: ClusterRequest) -> ClusterState:
-        """List or change the members of the cluster, or raise the cluster version."""
-        require_request(wire.CLUSTER, "view or change cluster members")
-        node = self._node
-        peers = node.peers
-        if request.operation != "status" and not effective_identity(PRINCIPAL.get()).grants.admin:
-            raise Denied("Only an admin may change the cluster. Use an admin token.")
-
-        if request.operation != "upgrade":
-            return await peers.handle(request)
-
-        await node.barrier()
-        await self._cluster_version.upgrade(self._write, anyway=request.anyway)
-        if peers.are_possible:
-            return await peers.handle(ClusterRequest("status"))
-        return _state_without_members(node)
-
-
-def _state_without_members(node: Node) -> ClusterState:
-    """Return the cluster state of an in-memory node, which cannot have peers."""
-    status = node.engine.status
-    return ClusterState(
-        node=node.name,
-        cluster=node.cluster,
-        engine=status.engine,
-        epoch=status.epoch,
-        released=status.released,
-        leader=status.leader,
-        last=node.revision,
-        commit=node.revision,
-        members=[],
-    )
 
 
 class NodeRegistry:
@@ -159,7 +78,6 @@ class NodeRegistry:
         self.renew = leases.renew
         """Renew the lease of an instance (see ``Leases.renew``)."""
         self.admin = AdminOperations(node, self.cluster_version, self.write)
-        """Takes backups, and lists or changes the members of the cluster."""
 
         self.files = Files()
         self.connection_tracker = ConnectionTracker(
@@ -356,3 +274,62 @@ class NodeRegistry:
             return 0
         _, port = split_host_port(address)
         return port
+
+
+class AdminOperations:
+    def __init__(
+        self,
+        node: Node,
+        cluster_version: ClusterVersion,
+        write: Callable[[list[Command]], Coroutine[None, None, Outcomes]],
+    ) -> None:
+        self._node = node
+        self._cluster_version = cluster_version
+        self._write = write
+
+    async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
+        """Take a snapshot, and return its revision and the chunks of the snapshot file."""
+        require_request(wire.BACKUP, "take a snapshot")
+        # In mixed mode, where tokens are still optional, a client without a token has no principal
+        # and passes the check above.
+        if PRINCIPAL.get() is None and self._node.catalog.mode == "mixed":
+            raise Denied("Taking a snapshot requires an admin token.")
+        if consistency == "linearizable":
+            await self._node.barrier()
+
+        revision, chunks = self._node.dump()
+        snap = SnapshotMeta(index=revision, ballot=NO_BALLOT, kind=KIND_BATCH, chain=0)
+        return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
+
+    async def cluster(self, request: ClusterRequest) -> ClusterState:
+        """List or change the members of the cluster, or raise the cluster version."""
+        require_request(wire.CLUSTER, "view or change cluster members")
+        node = self._node
+        peers = node.peers
+        if request.operation != "status" and not effective_identity(PRINCIPAL.get()).grants.admin:
+            raise Denied("Only an admin may change the cluster. Use an admin token.")
+
+        if request.operation != "upgrade":
+            return await peers.handle(request)
+
+        await node.barrier()
+        await self._cluster_version.upgrade(self._write, anyway=request.anyway)
+        if peers.are_possible:
+            return await peers.handle(ClusterRequest("status"))
+        return _state_without_members(node)
+
+
+def _state_without_members(node: Node) -> ClusterState:
+    """Return the cluster state of an in-memory node, which cannot have peers."""
+    status = node.engine.status
+    return ClusterState(
+        node=node.name,
+        cluster=node.cluster,
+        engine=status.engine,
+        epoch=status.epoch,
+        released=status.released,
+        leader=status.leader,
+        last=node.revision,
+        commit=node.revision,
+        members=[],
+    )

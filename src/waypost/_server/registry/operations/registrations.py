@@ -1,22 +1,12 @@
-"""Register and renew the instances that no connection keeps alive.
+"""Register and renew the instances that no connection keeps alive, and prepare takeovers.
 
-Such an instance is permanent, or has a TTL and a session of its own, which is called a *lease*. The
-``Attach`` command assigns a session to a node. That node then *owns* the session, and expires it if
-it is not renewed. Before that, the instance becomes *suspect* if the session's grace period is
-shorter than its TTL.
+Such an instance is permanent, or has a lease. ``Attach`` assigns the lease to a node, which expires
+it if it is not renewed. Before that, the instance becomes suspect if the grace period is shorter
+than the TTL. The ``origin`` of a lease is its client's address. It limits the addresses to which
+the node may connect, to test whether a provider that has stopped renewing is still running.
 
-Other terms:
-
-- The *principal* is the authenticated identity of the current request, or None if there is none.
-- An *incarnation* is a number that distinguishes the successive registrations of one instance id.
-- The *origin* of a session is its client's address. It limits the addresses to which the node may
-  connect, to test whether a provider that has stopped renewing is still running.
-
-Prevent an old process from modifying an instance that a newer process has taken over.
-
-An *incarnation* is a number that distinguishes the successive registrations of one instance id. The
-catalog starts a new incarnation when an existing id is registered by a different session or with a
-different address. This module adjusts such a registration before it is written to the log:
+The catalog starts a new incarnation when an existing id is registered by a different session or
+with a different address. ``prepare_takeover`` adjusts such a registration, also for the native API:
 
 - It drops the existing health checks, which would still probe the old process.
 - It drops a request for an implausibly high incarnation, which could exhaust the counter from which
@@ -56,69 +46,7 @@ from waypost.model import (
 from waypost.model._limits import NUMBER_MAX
 
 
-def validate_incarnation(
-    catalog: CatalogReader, service: ServiceName, instance_id: InstanceId, incarnation: int
-) -> None:
-    """Raise ``Superseded`` if the registered instance is newer than ``incarnation``.
-
-    The check is skipped if ``incarnation`` is 0.
-    """
-    record = catalog.find(service, instance_id) if incarnation > 0 else None
-    if record is not None and incarnation < record.instance.incarnation:
-        refusal = superseded(instance_id, incarnation, record.instance.incarnation)
-        unwrap(refusal)  # This raises the refusal as an exception.
-
-
-def prepare_takeover(
-    catalog: Catalog, command: Register | RegisterChecked
-) -> Register | RegisterChecked:
-    """Prepare a registration that may take over the id of another process."""
-    register = command if isinstance(command, Register) else command.register
-    instance = register.instance
-    if instance.incarnation > REQUESTED_MAX and not _is_reached(catalog, instance):
-        # Start again with the incarnation 0, which lets the catalog choose the number.
-        unnumbered = replace(register, instance=replace(instance, incarnation=0))
-        if isinstance(command, Register):
-            return prepare_takeover(catalog, unnumbered)
-        return prepare_takeover(catalog, replace(command, register=unnumbered))
-
-    if instance.incarnation:  # Only a registration without an incarnation replaces the checks.
-        return command
-
-    service = catalog.services.by_name.get(instance.service)
-    row = None if service is None else service.rows.get(instance.id)
-    if row is None:
-        return command
-
-    is_same_process = has_address_of(row, instance)
-    checked_instances = catalog.checks.instances  # Without any, the row need not be unpacked.
-    if is_same_process and checked_instances and is_generated(instance.id):
-        # A provider with a generated id does not expect the checks of an earlier process at the
-        # same address, so the session must be the same too.
-        is_same_process = unpack(row).session == register.session
-    return command if is_same_process else without_old_checks(catalog, command)
-
-
-def without_old_checks(
-    catalog: Catalog, command: Register | RegisterChecked
-) -> Register | RegisterChecked:
-    """Return a command that also replaces the checks of an instance's previous process."""
-    if isinstance(command, Register):
-        instance = command.instance
-        if catalog.checks.own((instance.service, instance.id)):
-            return RegisterChecked(command, ())
-    return command
-
-
-def _is_reached(catalog: Catalog, instance: Instance) -> bool:
-    """Return True if the registered instance has the requested incarnation or a newer one."""
-    record = catalog.find(instance.service, instance.id)
-    return record is not None and record.instance.incarnation >= instance.incarnation
-
-
 class Registered(msgspec.Struct, frozen=True, gc=False):
-    """The result of a registration."""
-
     revision: Revision
     incarnation: int
     instance: Instance
@@ -130,8 +58,6 @@ class Registered(msgspec.Struct, frozen=True, gc=False):
 
 
 class Leases:
-    """The registrations and renewals of one node."""
-
     def __init__(self, node: Node, writer: Writer, unfiltered: ReadView) -> None:
         self._node = node
         self._writer = writer
@@ -200,7 +126,7 @@ class Leases:
             elif row is not None and has_new_address:
                 commands = [without_old_checks(node.catalog, requested)]
 
-            # 2. Renew the lease if this node owns it with the same durations, or else attach it.
+            # 2. Renew the lease if this node has it with the same durations, or else attach it.
             tracked = node.tracked_session(session) if session else None
             origin = origin_of(sender, principal)
             is_attaching = False
@@ -278,9 +204,9 @@ class Leases:
         return self._node.revision
 
     async def _forward_or_reattach(self, lease: str, origin: str, *, is_suspect: bool) -> None:
-        """Forward a renewal to the node that owns the session, or attach the session to this node.
+        """Forward a renewal to the session's node, or attach the session to this node.
 
-        A suspect session is always attached again, even if this node owns it, because only that
+        A suspect session is always attached again, even if this node has it, because only that
         clears the suspect state.
         """
         node = self._node
@@ -292,7 +218,7 @@ class Leases:
             try:
                 await node.peers.forward_renewal(session.node, lease)
             except (Unavailable, UnknownSession):
-                pass  # The owner cannot renew the session, so this node takes it over.
+                pass  # That node cannot renew the session, so this node takes it over.
             else:
                 return
 
@@ -309,3 +235,62 @@ class Leases:
 def lease_of(service: str, instance_id: str) -> str:
     """Return the id of the session that ``register`` creates for an instance with a TTL."""
     return f"{LEASE_PREFIX}{service}/{instance_id}"
+
+
+def validate_incarnation(
+    catalog: CatalogReader, service: ServiceName, instance_id: InstanceId, incarnation: int
+) -> None:
+    """Raise ``Superseded`` if the registered instance is newer than ``incarnation``.
+
+    The check is skipped if ``incarnation`` is 0.
+    """
+    record = catalog.find(service, instance_id) if incarnation > 0 else None
+    if record is not None and incarnation < record.instance.incarnation:
+        refusal = superseded(instance_id, incarnation, record.instance.incarnation)
+        unwrap(refusal)  # This raises the refusal as an exception.
+
+
+def prepare_takeover(
+    catalog: Catalog, command: Register | RegisterChecked
+) -> Register | RegisterChecked:
+    register = command if isinstance(command, Register) else command.register
+    instance = register.instance
+    if instance.incarnation > REQUESTED_MAX and not _is_reached(catalog, instance):
+        # Start again with the incarnation 0, which lets the catalog choose the number.
+        unnumbered = replace(register, instance=replace(instance, incarnation=0))
+        if isinstance(command, Register):
+            return prepare_takeover(catalog, unnumbered)
+        return prepare_takeover(catalog, replace(command, register=unnumbered))
+
+    if instance.incarnation:  # Only a registration without an incarnation replaces the checks.
+        return command
+
+    service = catalog.services.by_name.get(instance.service)
+    row = None if service is None else service.rows.get(instance.id)
+    if row is None:
+        return command
+
+    is_same_process = has_address_of(row, instance)
+    checked_instances = catalog.checks.instances  # Without any, the row need not be unpacked.
+    if is_same_process and checked_instances and is_generated(instance.id):
+        # A provider with a generated id does not expect the checks of an earlier process at the
+        # same address, so the session must be the same too.
+        is_same_process = unpack(row).session == register.session
+    return command if is_same_process else without_old_checks(catalog, command)
+
+
+def without_old_checks(
+    catalog: Catalog, command: Register | RegisterChecked
+) -> Register | RegisterChecked:
+    """Return a command that also replaces the checks of an instance's previous process."""
+    if isinstance(command, Register):
+        instance = command.instance
+        if catalog.checks.own((instance.service, instance.id)):
+            return RegisterChecked(command, ())
+    return command
+
+
+def _is_reached(catalog: Catalog, instance: Instance) -> bool:
+    """Return True if the registered instance has the requested incarnation or a newer one."""
+    record = catalog.find(instance.service, instance.id)
+    return record is not None and record.instance.incarnation >= instance.incarnation

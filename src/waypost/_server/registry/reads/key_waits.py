@@ -22,8 +22,6 @@ _EVENTS: Final = "events"
 
 
 class KeyWaits:
-    """Tracks the requests on this node that are waiting for a key-value change."""
-
     def __init__(self) -> None:
         self._by_key: dict[str, dict[Wake, None]] = {}
         self._by_prefix: dict[str, dict[Wake, None]] = {}

@@ -1,11 +1,6 @@
 """Decide which instances of a service get calls, in small steps, because a service can be large.
 
 ``_protocol.routing.offers`` makes the decision, from the service's routing rule and its instances.
-The decision about one instance is its *offer*, which says whether the instance is *serving* calls
-or is only a *spare*. A *candidate* has the few properties of an instance that the decision needs,
-and a *row* is an encoded instance record.
-
-The functions that return ``Steps`` are generators that yield wherever the work may be paused.
 """
 
 import math
@@ -30,7 +25,6 @@ _AT_ONCE: Final = 200
 
 
 def offers_for(rule: RoutingRule | None, candidates: Sequence[Candidate]) -> Steps[Offers]:
-    """Return the offers for some instances of one service."""
     offers = Offers(rule)
     for start in range(0, len(candidates), _AT_ONCE):
         offers.add(candidates[start : start + _AT_ONCE])
@@ -39,7 +33,6 @@ def offers_for(rule: RoutingRule | None, candidates: Sequence[Candidate]) -> Ste
 
 
 def offers_of(rule: RoutingRule | None, rows: Iterable[Row]) -> Steps[Offers]:
-    """Return the offers for the encoded instances of one service."""
     offers = Offers(rule)
     for batch in batches(rows):
         offers.add(map(candidate_of, map(unpack, batch)))

@@ -1,7 +1,7 @@
 """Cache the responses to resolve requests, and the summaries of services.
 
-A query is *plain* if it has no filters, and a *row* is an encoded instance record. The asynchronous
-methods process a large service in time slices. There are three caches:
+A query is *plain* if it has no filters. The asynchronous methods process a large service in time
+slices. There are three caches:
 
 - The encoded response to each service's plain query. Serving such a request takes one lookup and
   one socket write. Only the revision, age and source fields are encoded outside the cache.
@@ -40,8 +40,6 @@ _ANY_REVISION: Final = 0
 
 
 class ResponseCache:
-    """The cached service summaries, and the native API's responses to unfiltered queries."""
-
     def __init__(self, catalog: CatalogReader) -> None:
         self._catalog = catalog
         self._native: dict[str, bytes] = {}
@@ -58,7 +56,6 @@ class ResponseCache:
         self._selected = SharedResponses()
 
     def forget(self, services: Collection[str]) -> None:
-        """Invalidate the cached responses for the given services."""
         for cache in (self._native, self._summaries):
             if cache:
                 for service in filter(cache.__contains__, services):

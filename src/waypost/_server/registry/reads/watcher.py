@@ -1,12 +1,4 @@
-"""The types of a watch, which is a subscription to the changes of one service or of all services.
-
-An API implements ``Reader`` to receive the events of a watch. The events are *snapshots* with all
-instances, *batches* of changes, and *bookmarks*, which say that nothing has changed up to a
-revision. ``Watcher`` records how far one reader has got. The module ``watches`` sends the events.
-
-A *drain* takes an instance out of service, and waits until the watchers have applied that change
-(see ``drains``).
-"""
+"""The types of a watch, a subscription to the changes of one service or of all services."""
 
 from collections.abc import Callable, Collection
 from functools import cached_property
@@ -73,8 +65,6 @@ class Reader(Protocol):
 
 
 class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Options of a watch."""
-
     confirms: bool = False
     """Whether a drain waits for the client's confirmation, and not only for the delivery."""
     send_request: Callable[[int], None] | None = None
@@ -154,7 +144,6 @@ class Watcher:
         self.is_internal = False
         """Whether the reader is a cache or an index in this process, and not a client."""
         self.is_active = True
-        """True until the watch ends."""
 
     def deliver(self, batch: ChangeBatch) -> None:
         """Send the part of a batch that the watcher may see."""

@@ -1,9 +1,8 @@
 """Deliver the changes of each service to its watchers, exactly once and in order.
 
-The changes that one log entry makes to a service form a ``ChangeBatch``. An *internal* watcher,
-which is a cache or an index in this process, receives each batch at once. The watchers of clients
-receive it in a *round*, which may take many iterations of the event loop. Changes that occur during
-a round form the batch of the next round.
+An *internal* watcher, which is a cache or an index in this process, receives each batch at once.
+The watchers of clients receive it in a *round*, which may take many iterations of the event loop.
+Changes that occur during a round form the batch of the next round.
 
 A watcher is in one of three states:
 
@@ -11,21 +10,13 @@ A watcher is in one of three states:
   catalog's revision.
 - *Lagging*: Rounds skip it, because its buffer was full, the catalog was replaced, or it has not
   finished catching up. The node queues nothing for it, and remembers only the last revision that
-  was sent. When its buffer has room, it receives a snapshot or the next step of the changes that it
-  has missed (see ``replay``).
+  was sent. When its buffer has room, it receives a snapshot, or the latest change of each instance
+  from the history. A long replay is divided into steps, so that it does not block the event loop.
 - *Suspended*: It may have missed a change because of an exception. It is also marked as
   lagging, and resumes with a snapshot.
 
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.
-
-The methods that return ``Steps`` are generators that yield wherever the work may be paused.
-
-Decide how a watcher catches up on the changes that it has missed.
-
-The node can *replay* the latest change of each instance from the catalog's history, or send a
-snapshot of all watched instances. A long replay is divided into steps, so that it does not block
-the event loop. The module ``watches`` does the sending.
 """
 
 from bisect import bisect
@@ -52,63 +43,7 @@ _FEW_CHANGES: Final = 64
 """Up to this many missed changes are cheap to send, even if a snapshot would be shorter."""
 
 
-class ReplayStep(NamedTuple):
-    """The missed changes that a watcher is sent at one time."""
-
-    until: Revision
-    """The last revision that the step covers."""
-    changes: list[Change]
-    rerouted: set[ServiceName]
-    """All services, watched or not, whose rules have changed since the watcher's revision."""
-
-
-def next_replay_step(catalog: Catalog, watcher: Watcher) -> ReplayStep | None:
-    """Return the next changes to send to a watcher, or None if it should get a snapshot."""
-    service = watcher.service
-    until = catalog.revision
-
-    blocks = catalog.history.blocks_after(watcher.sent, service)
-    running_bytes = list(accumulate(block.size for block in blocks))
-    needs_several_steps = bool(running_bytes) and running_bytes[-1] > _REPLAYED_BYTES
-    if needs_several_steps:
-        if watcher.is_internal or not watcher.is_active:
-            return None  # Only the active watch of a client can wait between two steps.
-        if sum(block.count for block in blocks) > _instance_count(catalog, service):
-            return None  # A snapshot is shorter.
-        last_block = blocks[bisect(running_bytes, _REPLAYED_BYTES)]
-        until = last_block.revision
-
-    changes = catalog.since(service, watcher.sent, until)
-    rerouted = catalog.rule_history.services_after(watcher.sent)
-    if changes is None or rerouted is None:
-        return None  # A history does not reach back far enough.
-
-    latest = _coalesced(changes)
-    if len(latest) > _FEW_CHANGES and len(latest) > _instance_count(catalog, service):
-        return None  # A snapshot is shorter.
-    return ReplayStep(until, latest, rerouted)
-
-
-def _instance_count(catalog: Catalog, service: str) -> int:
-    if service == ALL:
-        return catalog.services.instance_count
-    return len(catalog.service(service) or ())
-
-
-def _coalesced(changes: list[Change]) -> list[Change]:
-    """Return the latest change of each instance, in chronological order."""
-    latest: dict[tuple[str, str], Change] = {}
-    for change in changes:
-        instance = change.record.instance
-        key = (instance.service, instance.id)
-        latest.pop(key, None)
-        latest[key] = change
-    return list(latest.values())
-
-
 class Watches:
-    """The active watches on this node."""
-
     def __init__(
         self,
         catalog: Catalog,
@@ -129,7 +64,6 @@ class Watches:
         self._next_round: dict[str, list[ChangeBatch]] = {}
         """The batches that have not been sent yet, for each service with a round in progress."""
         self.drains = Drains(self._by_service, run)
-        """The drains that are waiting until the watchers have applied a revision."""
         self.coalesced = 0
         """The number of times that changes were coalesced because a watcher was too slow."""
 
@@ -398,7 +332,60 @@ def _all_watchers(by_service: dict[str, dict[Watcher, None]]) -> list[Watcher]:
 
 
 def _covered_by_watch(services: Collection[ServiceName], watched: str) -> Collection[ServiceName]:
-    """Return the services that a watch covers."""
     if watched == ALL:
         return services
     return (watched,) if watched in services else ()
+
+
+class ReplayStep(NamedTuple):
+    """The missed changes that a watcher is sent at one time."""
+
+    until: Revision
+    """The last revision that the step covers."""
+    changes: list[Change]
+    rerouted: set[ServiceName]
+    """All services, watched or not, whose rules have changed since the watcher's revision."""
+
+
+def next_replay_step(catalog: Catalog, watcher: Watcher) -> ReplayStep | None:
+    """Return the next changes to send to a watcher, or None if it should get a snapshot."""
+    service = watcher.service
+    until = catalog.revision
+
+    blocks = catalog.history.blocks_after(watcher.sent, service)
+    running_bytes = list(accumulate(block.size for block in blocks))
+    needs_several_steps = bool(running_bytes) and running_bytes[-1] > _REPLAYED_BYTES
+    if needs_several_steps:
+        if watcher.is_internal or not watcher.is_active:
+            return None  # Only the active watch of a client can wait between two steps.
+        if sum(block.count for block in blocks) > _instance_count(catalog, service):
+            return None  # A snapshot is shorter.
+        last_block = blocks[bisect(running_bytes, _REPLAYED_BYTES)]
+        until = last_block.revision
+
+    changes = catalog.since(service, watcher.sent, until)
+    rerouted = catalog.rule_history.services_after(watcher.sent)
+    if changes is None or rerouted is None:
+        return None  # A history does not reach back far enough.
+
+    latest = _coalesced(changes)
+    if len(latest) > _FEW_CHANGES and len(latest) > _instance_count(catalog, service):
+        return None  # A snapshot is shorter.
+    return ReplayStep(until, latest, rerouted)
+
+
+def _instance_count(catalog: Catalog, service: str) -> int:
+    if service == ALL:
+        return catalog.services.instance_count
+    return len(catalog.service(service) or ())
+
+
+def _coalesced(changes: list[Change]) -> list[Change]:
+    """Return the latest change of each instance, in chronological order."""
+    latest: dict[tuple[str, str], Change] = {}
+    for change in changes:
+        instance = change.record.instance
+        key = (instance.service, instance.id)
+        latest.pop(key, None)
+        latest[key] = change
+    return list(latest.values())

@@ -1,12 +1,11 @@
-"""Session leases and liveness.
+"""Find the sessions whose clients have died, and remove their instances.
 
-A session belongs to one node at a time, which decides whether its client is alive (``leases``). If
-that node fails, the leader reports its remaining sessions as silent (``lost_nodes``).
-``owned_session`` has the state of one session, and ``lease_schedule`` the times of the checks.
-``reconciler`` makes the tracked sessions match the catalog.
+``liveness`` runs these steps at the node's ticks, and writes their commands to the log:
 
-Detectors only report silence. The table in ``catalog/eviction.py`` decides when a silent instance
-is evicted, and the leader applies it (``sweeper``, ``address_reuse``). ``port_evidence`` decides
-when a refused connection proves that a provider is dead. ``liveness`` connects these parts to the
-log, and also runs ``token_expiry`` and ``redirects``.
+1. Each node pings the sessions that are attached to it, and reports one as silent if its connection
+   breaks or its lease ends (``leases``). If the node itself fails, the leader reports its remaining
+   sessions (``lost_nodes``). The instances are then suspect.
+2. If the provider's port is closed, the node ends the session (``port_evidence``).
+3. Otherwise, the leader evicts the instances when the table in ``catalog/eviction.py`` says so
+   (``sweeper``).
 """

@@ -1,7 +1,7 @@
 """Track the leases of this node's sessions, and report each session as silent or dead.
 
-The node that holds a client's connection owns the session, and detects whether the client is alive.
-Pings and renewals therefore bypass the log and only update a timestamp. A session has three states:
+The node that holds a client's connection detects whether the client is alive. Pings and renewals
+therefore bypass the log and only update a timestamp. A session has three states:
 
 1. *Alive*: The node pings the client when it is idle.
 2. *Silent*: The connection has broken or the lease has ended. The node reports the silence through
@@ -9,38 +9,18 @@ Pings and renewals therefore bypass the log and only update a timestamp. A sessi
    instances expires after its grace period without further proof.
 3. *Dead*: The port is closed. The node expires the session after its grace period.
 
-A silent session becomes alive only when the client attaches it again. Each time, the session gets a
-new *attachment* number, which lets the node and the catalog ignore reports about an earlier one.
+A silent session becomes alive only when the client attaches it again.
 
-The catalog determines which node owns a session. The API handlers call ``track`` and ``untrack``
-after their commands are committed, and ``reconciler`` corrects any remaining differences. If the
-leader cannot reach this node, the leader also reports the node's sessions as silent.
-
-All times use this node's monotonic clock. If the node stalls, every lease is extended by the length
-of the stall, because the node could not receive renewals (Lifeguard, Dadgar et al., DSN 2018).
-
-The lease state of one session that this node owns. ``leases`` tracks all such sessions.
-
-A session keeps a provider's instances registered for as long as the provider shows signs of life.
-The session becomes *silent* when its connection breaks or its lease ends. It stays silent until the
-client attaches it again, which gives the session a new *attachment* number.
-
-Schedule the next lease check of each session that this node owns.
-
-The checks are kept in a heap that is ordered by time. Rescheduling a check adds an entry, and
-leaves the old entry in the heap. An entry is *stale*, and is skipped, if its time or its attachment
-number no longer matches the session.
-
-Make the sessions that this node tracks match those that the catalog assigns to it.
-
-Each time a client attaches its session to a node, the session gets a new *attachment* number. The
-tracked sessions follow such a change in three steps:
+The catalog determines which node has a session, and the tracked sessions follow it in three steps:
 
 1. A log entry attaches or ends a session in the catalog, which marks the session as unchecked.
 2. The API handler that proposed the entry calls ``TrackedSessions.track`` or ``untrack``. Only that
    handler knows the client's connection.
-3. ``reconcile_changed`` compares each unchecked session with the catalog. If no handler has removed
+3. The ``Reconciler`` compares each unchecked session with the catalog. If no handler has removed
    the difference after ``API_RESPONSE_NS``, it updates the tracked session itself.
+
+All times use this node's monotonic clock. If the node stalls, every lease is extended by the length
+of the stall, because the node could not receive renewals (Lifeguard, Dadgar et al., DSN 2018).
 """
 
 import heapq
@@ -75,7 +55,7 @@ silence is cheap.
 
 
 BuildReport = Callable[[SessionId, Attachment, int], Suspect | Expire | None]
-"""``catalog.leases.report_of_silence`` for the current catalog.
+"""The catalog's ``report_of_silence``.
 
 It takes a session, its attachment and its silence in milliseconds. It returns the command to
 propose, or None if there is nothing new to report.
@@ -85,7 +65,6 @@ API_RESPONSE_NS: Final = 1_000_000_000
 """How long to wait for the API handler to update a session. It is normally much faster."""
 
 Find = Callable[[SessionId], Session | None]
-"""A function that looks up a session in the catalog by id."""
 
 
 class SessionConnection(Protocol):
@@ -132,7 +111,7 @@ class SilentState(PortEvidence):
 
 
 class TrackedSession:
-    """The lease state of a session that this node owns."""
+    """The lease state of a session that is attached to this node."""
 
     __slots__ = (
         "attachment",
@@ -162,7 +141,6 @@ class TrackedSession:
         self.due_ns = now_ns
         """The time of the session's next check (see ``LeaseSchedule``)."""
         self.connection: SessionConnection | None = None
-        """The open connection of the client, or None if the session has none."""
         self.silent: SilentState | None = None
         """The state of the silence, or None while the session is not silent."""
         self.origin = ""
@@ -208,11 +186,15 @@ def latest_contact_ns(tracked: TrackedSession) -> int:
 
 
 class LeaseSchedule:
-    """The times at which the sessions are checked next."""
+    """The times at which the sessions are checked next, in a heap.
+
+    Rescheduling a check adds an entry, and leaves the old one in the heap. An entry is *stale*, and
+    is skipped, if its time or its attachment number no longer matches the session.
+    """
 
     def __init__(self, sessions: Mapping[SessionId, TrackedSession]) -> None:
         self._sessions = sessions
-        """The sessions that the node owns, which ``TrackedSessions`` keeps current."""
+        """The node's sessions, which ``TrackedSessions`` keeps current."""
         self._heap: list[_Entry] = []
         self._sequence = 0
         """The number of entries so far, which orders the entries that have the same due time."""
@@ -221,7 +203,6 @@ class LeaseSchedule:
 
     @property
     def next_due_ns(self) -> int:
-        """The time of the earliest entry."""
         return self._heap[0][0] if self._heap else FOREVER
 
     def check_at(self, tracked: TrackedSession, due_ns: int) -> None:
@@ -262,7 +243,7 @@ class LeaseSchedule:
 
 
 class TrackedSessions:
-    """The sessions that this node owns.
+    """The sessions that are attached to this node.
 
     Invariants: Every session has a check scheduled at or before its deadline. Every session that
     differs from the catalog is queued for the reconciler.
@@ -272,7 +253,6 @@ class TrackedSessions:
         self._build_report = build_report
         self._propose = propose
         self._held: dict[str, TrackedSession] = {}
-        """The tracked sessions by id."""
         self._unchecked: list[SessionId] = []
         """The sessions that may differ from the catalog, until ``take_unchecked``."""
         self.schedule = LeaseSchedule(self._held)
@@ -286,7 +266,6 @@ class TrackedSessions:
         return iter(self._held.values())
 
     def find(self, session: str) -> TrackedSession | None:
-        """Return the session if this node owns it."""
         return self._held.get(session)
 
     # Starting, renewing and ending leases
@@ -382,7 +361,7 @@ class TrackedSessions:
         """
         tracked = self._held.get(session)
         if tracked is None or tracked.connection is not connection:
-            return  # Ignore the disconnect, because this connection no longer owns the session.
+            return  # Ignore the disconnect, because this connection no longer has the session.
 
         # A clean close comes from the client, so it counts as contact. A reset does not, because it
         # can come from a firewall or from the new owner of the client's address.
@@ -423,10 +402,7 @@ class TrackedSessions:
     # Outages of this node
 
     def extend_all(self, for_ns: int, now_ns: int) -> None:
-        """Extend every lease by the time for which the event loop was blocked.
-
-        The node could not receive renewals during that time.
-        """
+        """Extend every lease by the time for which the event loop was blocked."""
         for tracked in self._held.values():
             tracked.last_contact_ns = min(now_ns, latest_contact_ns(tracked) + for_ns)
             if tracked.silent is not None:

@@ -1,22 +1,8 @@
-"""Run a node's periodic checks for dead sessions, and write their results to the log.
+"""Run a node's periodic checks for dead sessions and expired tokens, and write their results.
 
-A session is *silent* if its client has stopped showing signs of life, and so are its instances.
-Each node tracks the sessions attached to it (see ``leases``). The leader also reports the sessions
-of unreachable nodes (see ``lost_nodes``), and evicts silent instances (see ``sweeper``).
-
-A node without a quorum is *cut off*, and expires no leases. It redirects its clients, because other
-nodes may still have a quorum. When the node regains a quorum, every session gets a full lease,
-since its client may have been unable to renew anywhere.
-
-Each time a client attaches its session, the session gets a new *attachment* number. A report about
-an earlier attachment is out of date.
-
-Decide when a node without a quorum redirects its clients to other nodes, which may have one.
-
-Propose the log entries that expire tokens and purge revoked identities. The leader runs this.
-
-A workload gets its token from a login, and must renew the token before it expires. That is
-impossible while the cluster has no quorum, so workloads get extra time after such an outage.
+A node that is cut off expires no leases. It redirects its clients, because other nodes may still
+have a quorum. When the node regains a quorum, every session gets a full lease, since its client may
+have been unable to renew anywhere. Workloads likewise get extra time to renew their tokens.
 """
 
 import logging
@@ -68,100 +54,6 @@ _SWEEP_STEP_NS: Final = 10_000_000
 """The least time between two steps of the sweeper, which leaves most of the time for clients."""
 
 
-class Redirects:
-    """The timer of the redirects."""
-
-    def __init__(self, redirect_clients: Callable[[], None], now_ns: int) -> None:
-        self._redirect_clients = redirect_clients
-        self._next_ns = now_ns + _STARTUP_DELAY_NS + _REDIRECT_INTERVAL_NS
-        """The earliest time of the next redirect."""
-
-    def redirect_if_due(self, now_ns: int) -> None:
-        """Redirect the clients, unless it is too early. Call this while there is no quorum."""
-        if now_ns >= self._next_ns:
-            self._next_ns = now_ns + _REDIRECT_INTERVAL_NS
-            self._redirect_clients()
-
-    def allow_at_once(self) -> None:
-        """Let the next redirect happen without a wait. Call this while there is a quorum."""
-        self._next_ns = (
-            _REDIRECT_INTERVAL_NS  # As if the last redirect was at time 0, which is long ago.
-        )
-
-    def end_startup_delay(self, now_ns: int) -> None:
-        """Wait at most one more interval."""
-        self._next_ns = min(self._next_ns, now_ns + _REDIRECT_INTERVAL_NS)
-
-    def postpone(self, now_ns: int) -> None:
-        """Wait at least one more interval."""
-        self._next_ns = max(self._next_ns, now_ns + _REDIRECT_INTERVAL_NS)
-
-
-class TokenExpiry:
-    """Proposes ``PurgeRevoked`` and ``ExpireCredentials`` when they are due."""
-
-    def __init__(self, writes: WriteQueue, propose: Callable[[Command], None]) -> None:
-        self._writes = writes
-        self._propose = propose
-        self._purged_ns = 0
-        """The time at which this node last proposed to purge revoked identities."""
-        self._expired_ns = 0
-        """The time at which ``_expire_credentials`` last found something due."""
-        self._renewals_until_ns = 0
-        """The time until which workloads may renew the tokens that expired during an outage."""
-
-    def extend_renewals(self, now_ns: int) -> None:
-        """Restart the extra time for renewals. Call this while the node has no quorum."""
-        self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
-
-    def tick(self, now_ns: int) -> None:
-        """Propose the commands that are due."""
-        may_purge = now_ns - self._purged_ns >= _TOKEN_INTERVAL_NS
-        # The request that revoked an identity may have failed before the purge was complete.
-        if may_purge and self._writes.catalog.identities.revoked:
-            self._purged_ns = now_ns
-            self._propose(PurgeRevoked())
-
-        if now_ns - self._expired_ns >= _TOKEN_INTERVAL_NS:
-            self._expire_credentials(now_ns)
-
-    def _expire_credentials(self, now_ns: int) -> None:
-        """Propose ``ExpireCredentials`` if a token is due to expire or to be forgotten.
-
-        The command is also proposed if the cluster clock needs a log entry to record the time.
-        """
-        catalog = self._writes.catalog
-        clock = self._writes.cluster_clock
-        now_ms = clock.stamp(catalog, now_ns)
-
-        # A time of 0 means that nothing is scheduled.
-        has_expired_token = 0 < catalog.identities.next_end_ms <= now_ms
-        can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
-        is_due = has_expired_token or can_forget
-        if not is_due:
-            # If this returns True, the clock assumes that the entry will be written.
-            is_due = clock.mark_time_entry_if_due(catalog, now_ns)
-        if not is_due:
-            return
-
-        self._expired_ns = now_ns
-        # After an outage, the command is held back so that workloads can renew. That must not
-        # extend any other token, although the command then also expires the workloads' tokens.
-        awaits_renewals = has_expired_token and now_ns < self._renewals_until_ns
-        if not awaits_renewals or self._has_other_expiry(now_ms):
-            self._propose(ExpireCredentials())
-
-    def _has_other_expiry(self, now_ms: int) -> bool:
-        """Return True if a token has expired that does not come from a login."""
-        for name, identity in self._writes.catalog.identities.by_name.items():
-            is_from_login = bool(rule_name_of(name))
-            if is_from_login:
-                continue
-            if any(0 < credential.until_ms <= now_ms for credential in identity.credentials):
-                return True
-        return False
-
-
 class Liveness:
     """Expires the sessions that one node is responsible for."""
 
@@ -209,7 +101,9 @@ class Liveness:
 
         self._was_cut_off = False
         """Whether ``tick`` has seen a loss of the quorum that ``end_outage`` has not yet ended."""
-        self._redirects = Redirects(move_clients, clock())
+        self._move_clients = move_clients
+        self._next_redirect_ns = clock() + _STARTUP_DELAY_NS + _REDIRECT_INTERVAL_NS
+        """The earliest time at which the node redirects its clients, if it has no quorum."""
 
     def on_elected(self, now_ns: int) -> None:
         """Start monitoring the other nodes for failures after this node has become the leader."""
@@ -217,7 +111,7 @@ class Liveness:
 
     def on_peer_serving(self, now_ns: int) -> None:
         """End the wait after startup, because another node could take this node's clients."""
-        self._redirects.end_startup_delay(now_ns)
+        self._next_redirect_ns = min(self._next_redirect_ns, now_ns + _REDIRECT_INTERVAL_NS)
 
     def deny_hold_to_inherited(self) -> None:
         """Evict the instances of the previous run after two leases, unless they are heard again."""
@@ -258,13 +152,10 @@ class Liveness:
             self.sessions.notify_superseded(record, by)
 
     def on_stall(self, for_ns: int, now_ns: int) -> None:
-        """Extend every lease by the time for which the event loop was blocked.
-
-        The node could not receive renewals during that time.
-        """
+        """Extend every lease by the time for which the event loop was blocked."""
         # After a stall, the node appears to have lost its quorum until it has read the queued peer
         # messages. Postpone redirecting clients, so that the node can read those messages first.
-        self._redirects.postpone(now_ns)
+        self._next_redirect_ns = max(self._next_redirect_ns, now_ns + _REDIRECT_INTERVAL_NS)
         self.sessions.extend_all(for_ns, now_ns)
         self._lost_nodes.stalled(for_ns, now_ns)
 
@@ -277,11 +168,14 @@ class Liveness:
         if self._is_cut_off():
             self._was_cut_off = True
             self._tokens.extend_renewals(now_ns)
-            self._redirects.redirect_if_due(now_ns)
+            if now_ns >= self._next_redirect_ns:
+                self._next_redirect_ns = now_ns + _REDIRECT_INTERVAL_NS
+                self._move_clients()
             return
 
         self.end_outage(now_ns)
-        self._redirects.allow_at_once()  # This takes effect if the quorum is lost.
+        # If the quorum is lost, redirect at once, as if the last redirect was at time 0.
+        self._next_redirect_ns = _REDIRECT_INTERVAL_NS
         self.sessions.tick(now_ns)
 
         # Only the leader can append to the log. With the etcd engine, every node can.
@@ -331,7 +225,7 @@ class Liveness:
         key = _key_of(command)
         if key not in self._pending:
             self._pending.add(key)
-            request_id = 0  # Unused, because each proposal has an owner of its own.
+            request_id = 0  # Unused, because each proposal has a receiver of its own.
             self._writes.offer(encode_part([command]), _Proposal(self, command), request_id)
 
     def on_committed(self, command: Command, outcome: Outcome) -> None:
@@ -369,3 +263,67 @@ class _Proposal(NamedTuple):
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         self.liveness.on_failed(self.command, error)
+
+
+class TokenExpiry:
+    """Proposes ``PurgeRevoked`` and ``ExpireCredentials`` when they are due."""
+
+    def __init__(self, writes: WriteQueue, propose: Callable[[Command], None]) -> None:
+        self._writes = writes
+        self._propose = propose
+        self._purged_ns = 0
+        """The time at which this node last proposed to purge revoked identities."""
+        self._expired_ns = 0
+        """The time at which ``_expire_credentials`` last found something due."""
+        self._renewals_until_ns = 0
+        """The time until which workloads may renew the tokens that expired during an outage."""
+
+    def extend_renewals(self, now_ns: int) -> None:
+        """Restart the extra time for renewals. Call this while the node has no quorum."""
+        self._renewals_until_ns = now_ns + RENEWAL_GRACE_MS * 1_000_000
+
+    def tick(self, now_ns: int) -> None:
+        may_purge = now_ns - self._purged_ns >= _TOKEN_INTERVAL_NS
+        # The request that revoked an identity may have failed before the purge was complete.
+        if may_purge and self._writes.catalog.identities.revoked:
+            self._purged_ns = now_ns
+            self._propose(PurgeRevoked())
+
+        if now_ns - self._expired_ns >= _TOKEN_INTERVAL_NS:
+            self._expire_credentials(now_ns)
+
+    def _expire_credentials(self, now_ns: int) -> None:
+        """Propose ``ExpireCredentials`` if a token is due to expire or to be forgotten.
+
+        The command is also proposed if the cluster clock needs a log entry to record the time.
+        """
+        catalog = self._writes.catalog
+        clock = self._writes.cluster_clock
+        now_ms = clock.stamp(catalog, now_ns)
+
+        # A time of 0 means that nothing is scheduled.
+        has_expired_token = 0 < catalog.identities.next_end_ms <= now_ms
+        can_forget = 0 < catalog.identities.next_forget_ms <= now_ms
+        is_due = has_expired_token or can_forget
+        if not is_due:
+            # If this returns True, the clock assumes that the entry will be written.
+            is_due = clock.mark_time_entry_if_due(catalog, now_ns)
+        if not is_due:
+            return
+
+        self._expired_ns = now_ns
+        # After an outage, the command is held back so that workloads can renew. That must not
+        # extend any other token, although the command then also expires the workloads' tokens.
+        awaits_renewals = has_expired_token and now_ns < self._renewals_until_ns
+        if not awaits_renewals or self._has_other_expiry(now_ms):
+            self._propose(ExpireCredentials())
+
+    def _has_other_expiry(self, now_ms: int) -> bool:
+        """Return True if a token has expired that does not come from a login."""
+        for name, identity in self._writes.catalog.identities.by_name.items():
+            is_from_login = bool(rule_name_of(name))
+            if is_from_login:
+                continue
+            if any(0 < credential.until_ms <= now_ms for credential in identity.credentials):
+                return True
+        return False

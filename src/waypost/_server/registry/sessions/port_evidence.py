@@ -1,8 +1,8 @@
 """Decide whether a silent provider is dead, from attempts to connect to its port.
 
-A provider is *silent* when the registry no longer hears from it. A refused connection normally
-proves that the provider is dead. However, a firewall that rejects packets also refuses connections.
-If a firewall may have caused the silence, the first test decides how to continue:
+A refused connection normally proves that the provider is dead. However, a firewall that rejects
+packets also refuses connections. If a firewall may have caused the silence, the first test decides
+how to continue:
 
 - The port is not refused. No firewall rejects it, so a later refusal proves death.
 - The port is refused. Refusals then prove nothing. If the port opens later and the provider does

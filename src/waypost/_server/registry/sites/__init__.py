@@ -1,5 +1,9 @@
 """Cache the instances of remote sites, and resolve service names across sites.
 
-A site is a separate registry, such as one in another data center. None of this state is written
-to the log. See ``docs/integrations/sites.md``, and start reading at ``lookup.py``.
+A node keeps a copy of each remote site's catalog (``site``), which is not written to the log. A
+site is *awaited* while the node still expects its first copy. The instances of a disconnected site
+are *stale*, and carry ``AS_OF_KEY`` in their metadata.
+
+``lookup`` chooses the sites that serve a name. ``all_sites`` presents the results as one catalog,
+and ``merged_watches`` keeps the watchers up to date. See also ``docs/integrations/sites.md``.
 """

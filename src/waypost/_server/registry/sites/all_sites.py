@@ -1,9 +1,4 @@
-"""The sites that a node is linked to, and the merged view of their services.
-
-A view of the local catalog in which service names resolve across sites (see ``lookup.py``).
-
-The revisions of this view are used only to invalidate caches, and cannot be compared between nodes.
-"""
+"""The sites that a node is linked to, and the merged view of their services."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -44,7 +39,10 @@ bounds memory use.
 
 
 class MergedCatalog:
-    """A ``CatalogReader`` with the instances of all sites. All other data is local."""
+    """A ``CatalogReader`` with the instances of all sites. All other data is local.
+
+    Its revisions are used only to invalidate caches, and cannot be compared between nodes.
+    """
 
     spans_sites = True
 

@@ -1,23 +1,14 @@
 """Resolve a service name to instances at one or more sites.
 
-``orders`` resolves to the local instances. If remote sites have better ones (see ``site_choice``),
-the lookup falls back ("spills over") to the best sites. All equally ranked sites are included, so a
-call that fails at one site can be retried at another. ``orders.b`` resolves to the instances at
-site b, unless a service has that exact name.
-
-Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
-
-A node keeps a copy of the catalog of each remote site. A site is *awaited* while the node still
-expects its first copy. The instances of a disconnected site are *stale*, and carry ``AS_OF_KEY`` in
-their metadata. A *split* is the way in which a routing rule divides the calls among instances.
-
-Rank the sites that have a service, and combine the splits of the sites that serve it.
-
-A site has the rank of its best instance. A *split* is the way in which a routing rule divides the
-calls among the versions of a service, such as 90% for v1 and 10% for v2.
+``orders`` resolves to the local instances. A site has the rank of its best instance, and if remote
+sites rank better, the lookup falls back ("spills over") to the best ones. All equally ranked sites
+are included, so a call that fails at one site can be retried at another. ``orders.b`` resolves to
+the instances at site b, unless a service has that exact name.
 
 A split applies only to the instances of its own site, but a consumer follows one rule per name. If
 the splits of several sites differ, they are therefore converted to weights of the instances.
+
+Invariant: A cached ``Lookup`` equals the result of a fresh lookup.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -79,67 +70,7 @@ _SERVED_MAX: Final = 10_000
 """The limit for ``Lookups._served``, which keeps it below a few MiB."""
 
 
-def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: bool) -> Rank:
-    """Return the rank of a site's best instance. ``is_current`` is False if its link is down."""
-    best: Rank = (_ABSENT, _HEALTHY)
-    for record in records:
-        best = min(best, _rank_of_instance(record, rule, is_current=is_current))
-        if best == BEST:
-            break
-    return best
-
-
-def _rank_of_instance(record: Record, rule: RoutingRule | None, *, is_current: bool) -> Rank:
-    if not is_resolvable(record):
-        return _UNUSABLE, _HEALTHY
-
-    version = record.instance.version
-    if is_unconfirmed(record):
-        standing = _UNCONFIRMED
-    elif is_intended(rule, version):
-        standing = _VERSION_INTENDED
-    else:
-        standing = _STANDING_BY_TIER[tier_of(rule, version)]
-
-    if not is_current:
-        return max(standing, _LAST_KNOWN), _UNKNOWN_HEALTH
-    return standing, _SUSPECT if record.suspect else _HEALTHY
-
-
-def is_same_split(a: RoutingRule | None, b: RoutingRule | None) -> bool:
-    """Return True if two rules send the same calls to each version."""
-    return (a or RoutingRule()).effect == (b or RoutingRule()).effect
-
-
-def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]]) -> Weights:
-    """Return the weights with which the usable instances of each site follow that site's rule."""
-    exact: dict[tuple[str, InstanceId], float] = {}
-    for records, rule in sites:
-        offers = Offers(rule, records)
-        # A site keeps the sum of its weights, so that a larger site gets more calls.
-        total = sum(record.instance.weight or 1.0 for record in records if offers.serves(record))
-        for record in records:
-            offer = offers.of(record)
-            # A failed instance that lookups still show keeps its own weight. Any other instance
-            # gets its part of the calls, which is 0 unless it is serving.
-            keeps_own_weight = offer.role == "down" and offer.is_listed
-            if not keeps_own_weight:
-                exact[record.site, record.instance.id] = offer.fraction * total
-
-    # Scale the weights to integers, of which the largest is ``HEAVIEST``.
-    heaviest = max(exact.values(), default=0.0) or 1.0
-    scale = HEAVIEST / heaviest
-    return {key: _rounded(weight * scale) for key, weight in exact.items()}
-
-
-def _rounded(weight: float) -> int:
-    """Round a weight, but never down to 0, which would exclude the instance."""
-    return max(1, round(weight)) if weight else 0
-
-
 class Lookup(msgspec.Struct, frozen=True):
-    """The result of resolving a name across sites."""
-
     service: ServiceName
     """The service name without a site suffix."""
     instances: ServiceEntry | None
@@ -158,8 +89,6 @@ class Lookup(msgspec.Struct, frozen=True):
 
 
 class Lookups:
-    """Resolves names across sites and caches the results."""
-
     def __init__(
         self,
         local_catalog: Callable[[], Catalog],
@@ -186,7 +115,6 @@ class Lookups:
         self.version = 0
 
     def find(self, name: ServiceName) -> Lookup:
-        """Return the lookup for a name, from the cache if possible."""
         lookup = self._cache.get(name)
         if lookup is None:
             lookup = self._find(name)
@@ -443,3 +371,61 @@ def _merged(
                 merged.rows[unique_id] = row
 
     return merged or None
+
+
+def rank_of(records: Iterable[Record], rule: RoutingRule | None, *, is_current: bool) -> Rank:
+    """Return the rank of a site's best instance. ``is_current`` is False if its link is down."""
+    best: Rank = (_ABSENT, _HEALTHY)
+    for record in records:
+        best = min(best, _rank_of_instance(record, rule, is_current=is_current))
+        if best == BEST:
+            break
+    return best
+
+
+def _rank_of_instance(record: Record, rule: RoutingRule | None, *, is_current: bool) -> Rank:
+    if not is_resolvable(record):
+        return _UNUSABLE, _HEALTHY
+
+    version = record.instance.version
+    if is_unconfirmed(record):
+        standing = _UNCONFIRMED
+    elif is_intended(rule, version):
+        standing = _VERSION_INTENDED
+    else:
+        standing = _STANDING_BY_TIER[tier_of(rule, version)]
+
+    if not is_current:
+        return max(standing, _LAST_KNOWN), _UNKNOWN_HEALTH
+    return standing, _SUSPECT if record.suspect else _HEALTHY
+
+
+def is_same_split(a: RoutingRule | None, b: RoutingRule | None) -> bool:
+    """Return True if two rules send the same calls to each version."""
+    return (a or RoutingRule()).effect == (b or RoutingRule()).effect
+
+
+def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]]) -> Weights:
+    """Return the weights with which the usable instances of each site follow that site's rule."""
+    exact: dict[tuple[str, InstanceId], float] = {}
+    for records, rule in sites:
+        offers = Offers(rule, records)
+        # A site keeps the sum of its weights, so that a larger site gets more calls.
+        total = sum(record.instance.weight or 1.0 for record in records if offers.serves(record))
+        for record in records:
+            offer = offers.of(record)
+            # A failed instance that lookups still show keeps its own weight. Any other instance
+            # gets its part of the calls, which is 0 unless it is serving.
+            keeps_own_weight = offer.role == "down" and offer.is_listed
+            if not keeps_own_weight:
+                exact[record.site, record.instance.id] = offer.fraction * total
+
+    # Scale the weights to integers, of which the largest is ``HEAVIEST``.
+    heaviest = max(exact.values(), default=0.0) or 1.0
+    scale = HEAVIEST / heaviest
+    return {key: _rounded(weight * scale) for key, weight in exact.items()}
+
+
+def _rounded(weight: float) -> int:
+    """Round a weight, but never down to 0, which would exclude the instance."""
+    return max(1, round(weight)) if weight else 0

@@ -38,7 +38,6 @@ class FilteredView(ReadView):
 
     def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
-        """The unfiltered view."""
         self._principal = principal
         self._catalog = FilteredCatalog(whole, principal.identity, principal.needs)
         self._siblings: dict[ReadView, FilteredView] = {}

@@ -3,8 +3,9 @@
 Reading a hidden service or key by name raises ``Denied``, and lists omit hidden entries. Revisions
 are those of the whole catalog. They show that something changed, but not which entry.
 
-``FilteredCatalog`` inherits nothing from the catalog, so it exposes only the members written here.
-Three of its methods test whether the identity may resolve a service:
+``FilteredCatalog`` and its tables wrap the unfiltered ones, ``_whole``, and inherit nothing from
+them, so they expose only the members written here. Three methods test whether the identity may
+resolve a service:
 
 - ``allows`` returns True or False.
 - ``shows`` also records an allowed service in ``Needs``, the permissions that the client has used.
@@ -15,16 +16,10 @@ The methods named ``shows_*`` are about nodes and checks instead, and record not
 
 A permission is often tested with ``may`` and a dummy command. For example, an identity may change
 the checks of a service if it may run ``Deregister`` for that service.
-
-The tables of a ``FilteredCatalog``, which show only what one identity may see.
-
-Each class wraps an unfiltered table, ``_whole``, and implements the same protocol from
-``catalog_reader``. ``Needs`` records the permissions that the client has used.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Protocol
 
 from msgspec import structs
 
@@ -68,29 +63,6 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revision, ServiceName
 
 
-class Visibility(Protocol):
-    """Decides what one identity may see. ``FilteredCatalog`` implements this protocol."""
-
-    def allows(self, name: ServiceName) -> bool:
-        """Return True if the identity may see a service."""
-        ...
-
-    def require(self, name: ServiceName) -> None:
-        """Raise ``Denied`` if the identity may not see a service."""
-
-    def shows_node(self, name: NodeName) -> bool:
-        """Return True if the identity may see a node."""
-        ...
-
-    def shows_checks(self, name: ServiceName) -> bool:
-        """Return True if the identity sees all fields of a service's checks."""
-        ...
-
-    def shows_check_results(self, name: ServiceName) -> bool:
-        """Return True if the identity sees the target and output of a service's checks."""
-        ...
-
-
 class FilteredServices:
     """The unfiltered service and instance counts, which are used to size caches."""
 
@@ -103,22 +75,20 @@ class FilteredServices:
 
 
 class FilteredNodes:
-    """A node table that contains only the nodes and instances that the identity may see."""
-
-    def __init__(self, whole: NodeReader, visibility: Visibility) -> None:
+    def __init__(self, whole: NodeReader, catalog: "FilteredCatalog") -> None:
         self._whole = whole
-        self._visibility = visibility
+        self._catalog = catalog
         self.revision = whole.revision
 
     @property
     def entries(self) -> Mapping[NodeName, NodeEntry]:
-        return _VisibleEntries(self._whole.entries, self._visibility.shows_node)
+        return _VisibleEntries(self._whole.entries, self._catalog.shows_node)
 
     def names(self) -> list[NodeName]:
-        return list(filter(self._visibility.shows_node, self._whole.names()))
+        return list(filter(self._catalog.shows_node, self._whole.names()))
 
     def spellings(self, folded: NodeName) -> list[NodeName]:
-        return list(filter(self._visibility.shows_node, self._whole.spellings(folded)))
+        return list(filter(self._catalog.shows_node, self._whole.spellings(folded)))
 
     def rank(self, name: NodeName, service: ServiceName) -> int:
         return self._whole.rank(name, service)
@@ -129,12 +99,12 @@ class FilteredNodes:
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
         for key in self._whole.each_on(name):
             service, _ = key
-            if self._visibility.allows(service):
+            if self._catalog.allows(service):
                 yield key
 
     def with_id(self, name: NodeName, instance_id: InstanceId) -> list[InstanceKey]:
         keys = self._whole.with_id(name, instance_id)
-        return [(service, own_id) for service, own_id in keys if self._visibility.allows(service)]
+        return [(service, own_id) for service, own_id in keys if self._catalog.allows(service)]
 
     def has_any(self, name: NodeName) -> bool:
         return next(self.each_on(name), None) is not None
@@ -168,19 +138,19 @@ class FilteredChecks:
     admin sees everything but the credentials. Other identities also lose the target and the output.
     """
 
-    def __init__(self, whole: CheckReader, visibility: Visibility) -> None:
+    def __init__(self, whole: CheckReader, catalog: "FilteredCatalog") -> None:
         self._whole = whole
-        self._visibility = visibility
+        self._catalog = catalog
         self.revision = whole.revision
 
     @property
     def nodes(self) -> dict[NodeName, States]:
-        shown = filter(self._visibility.shows_node, self._whole.nodes)
+        shown = filter(self._catalog.shows_node, self._whole.nodes)
         return {name: self.of_node(name) for name in shown}
 
     def own(self, key: InstanceKey) -> States:
         service, _ = key
-        self._visibility.require(service)
+        self._catalog.require(service)
         states = self._whole.own(key)
         return self.shown(states) if states else ()
 
@@ -188,16 +158,16 @@ class FilteredChecks:
         return self.shown(self._whole.of_node(node))
 
     def revision_of(self, service: ServiceName) -> Revision:
-        return self._whole.revision_of(service) if self._visibility.allows(service) else 0
+        return self._whole.revision_of(service) if self._catalog.allows(service) else 0
 
     def shown(self, states: Iterable[CheckState]) -> States:
         """Return the check states, hiding secrets in checks that the identity may not change."""
         return tuple(map(self._shown, states))
 
     def _shown(self, state: CheckState) -> CheckState:
-        if self._visibility.shows_checks(state.service):
+        if self._catalog.shows_checks(state.service):
             return state
-        if self._visibility.shows_check_results(state.service):
+        if self._catalog.shows_check_results(state.service):
             return _without_credentials(state)
         return _without_secrets(state)
 
@@ -221,8 +191,6 @@ def _without_secrets(state: CheckState) -> CheckState:
 
 
 class FilteredKeys:
-    """A key-value table that contains only the keys that an identity may read."""
-
     def __init__(self, whole: KeyReader, identity: Identity, needs: Needs) -> None:
         self._needs = needs
         self._whole = whole
@@ -276,16 +244,14 @@ class FilteredLockSessions:
 
 
 class FilteredHistory:
-    """A history that contains only the changes of the services that an identity may see."""
-
-    def __init__(self, whole: HistoryReader, visibility: Visibility) -> None:
+    def __init__(self, whole: HistoryReader, catalog: "FilteredCatalog") -> None:
         self._whole = whole
-        self._visibility = visibility
+        self._catalog = catalog
         self.revision = whole.revision
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         changes = self._whole.at_or_after(at_ms)
-        shows = self._visibility.allows
+        shows = self._catalog.allows
         if changes is None:
             return None
         return (change for change in changes if shows(change.record.instance.service))
@@ -304,7 +270,6 @@ class FilteredCatalog:
         self.identity = identity
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
-        """Whether the identity may see every service."""
         self._shows_own_namespace = may_see_namespace(identity.grants, identity.grants.namespace)
         """Whether the identity may see every service of its own namespace."""
         self._shows_root_namespace = may_see_namespace(identity.grants, "")
@@ -318,7 +283,6 @@ class FilteredCatalog:
 
     @property
     def _whole(self) -> CatalogReader:
-        """The unfiltered catalog."""
         return self._view.catalog
 
     @property
@@ -397,7 +361,6 @@ class FilteredCatalog:
         return self._shows_all or self._shows_root_namespace
 
     def shows_node(self, name: NodeName) -> bool:
-        """Return True if the identity may see a node."""
         if self._shows_all:
             return True
 
@@ -432,7 +395,6 @@ class FilteredCatalog:
         return may(self.identity, Deregister(name, ""))
 
     def require(self, name: ServiceName) -> None:
-        """Raise ``Denied`` if the identity may not resolve a service."""
         if not (self._shows_all or name == self._last_shown or self.allows(name)):
             raise denied_lookup(self.identity, name)
         if name not in self._needs.resolved:

@@ -1,11 +1,8 @@
-"""The interface through which the APIs read the registry.
+"""``ReadView``, the reads that every API may make.
 
 ``ReadView`` has no state, and its concrete methods use only its abstract members. A subclass that
 filters the abstract members therefore filters every read. A new abstract member cannot be used
 until ``FilteredView`` implements it.
-
-A *principal* is the authenticated identity of a client. A *site* is one registry. It may keep
-read-only copies of the instances of linked, *remote* sites. A *row* is an encoded instance record.
 """
 
 import asyncio
@@ -88,7 +85,6 @@ class Resolution(NamedTuple):
 
     @property
     def records(self) -> list[Record]:
-        """The decoded rows."""
         return list(map(unpack, self.rows))
 
 

@@ -1,10 +1,6 @@
-"""Unfiltered read views of this site, of another site, and of all sites merged.
+"""The read views of this site, of another site, and of all sites merged, which hide nothing.
 
-A *site* is one registry, which may keep read-only replicas of linked, *remote* sites. These views
-are *unfiltered* because they do not hide anything based on a client's permissions. Their methods
-are documented in ``ReadView``.
-
-Detect that the log was rolled back, from the revisions that clients have seen.
+Their methods are documented in ``ReadView``.
 """
 
 import asyncio
@@ -35,7 +31,7 @@ REPORTED_NS: Final = 15 * 60 * 1_000_000_000
 
 
 class RollbackDetector:
-    """Reports a client that has seen a revision which the cluster has not reached.
+    """Detects that the log was rolled back, from a client that has seen a later revision.
 
     Clients are not trusted, so the problem is only a warning.
     """
@@ -47,7 +43,6 @@ class RollbackDetector:
         self._reported_until_ns = 0
 
     def note_client_revision(self, revision: Revision) -> None:
-        """Record a revision that a client has seen."""
         if revision > self._node.catalog.revision and self.unconfirmed is None:
             self.unconfirmed = revision, self._node.clock()
 
@@ -201,7 +196,7 @@ class LocalView(ReadView):
         self._watches.catch_up(watcher)
 
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
-        listeners = self._node.observers.check_events.listeners
+        listeners = self._node.observers.on_checks_changed
         listeners.append(listener)
         return lambda: listeners.remove(listener)
 

@@ -56,8 +56,6 @@ stopped instance.
 
 
 class Admission:
-    """Rejects requests while too many commands are pending."""
-
     def __init__(
         self,
         commands_max: int = COMMANDS_WAITING_MAX,

@@ -7,7 +7,8 @@ Tokens and invites expire in cluster time. It starts out as Unix time and never 
 - A node that starts takes the time from a running peer.
 - If all nodes were down, the first leader adds the downtime, which it measures with its wall clock.
   Each log entry records the wall time for this purpose. If the wall clock was wrong and tokens have
-  expired too early, ``catalog.downtime`` restores them when the clock is corrected.
+  expired too early, ``follow_clock`` in the catalog restores them when the clock is
+  corrected.
 
 Session leases do not use cluster time, so an outage does not expire them.
 """
@@ -65,7 +66,7 @@ class ClusterTime:
 
 
 class ClusterClock:
-    """One node's source of cluster time.
+    """One node's clock of cluster time.
 
     A parameter ``now_ns`` is this process's monotonic time. ``catalog.now_ms`` is not the current
     time, but the cluster time of the latest applied entry.
@@ -122,10 +123,10 @@ class ClusterClock:
         return min(estimate_ms, current_wall_ms)
 
     def mark_time_entry_if_due(self, catalog: Catalog, now_ns: int) -> bool:
-        """Return True if the caller must now write a *record*, an entry that only stores the time.
+        """Return True if the caller must now write a log entry that only stores the time.
 
-        Downtime is measured from the latest entry, so a record is due if that entry is old or the
-        wall clock has jumped since. A True result marks the record as written.
+        Downtime is measured from the latest entry, so one is due if that entry is old or the wall
+        clock has jumped since. A True result marks the entry as written.
         """
         now = _Moment(cluster_ms=self.stamp(catalog, now_ns), wall_ms=self._read_wall_ms())
         if self._has_just_recorded(now):
@@ -140,7 +141,7 @@ class ClusterClock:
         return False
 
     def _has_just_recorded(self, now: _Moment) -> bool:
-        """Return True if this node's last record is recent, and still matches its wall clock."""
+        """Return True if this node's last time entry is recent, and matches its wall clock."""
         # A new jump must be recorded at once, because the cluster may stop at any time.
         is_recent = now.cluster_ms - self._last_time_entry.cluster_ms < _REPEAT_AFTER_MS
         return is_recent and not now.has_jumped_since(self._last_time_entry)

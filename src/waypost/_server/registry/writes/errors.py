@@ -45,7 +45,6 @@ def unapplied(applied: int, error: Exception) -> Exception:
 
 
 def error_of(refused: Refused) -> WaypostError:
-    """Build the error for a rejected command."""
     error_type = ERRORS_BY_CODE.get(refused.code, Rejected)
     return error_type(refused.message)
 

@@ -1,23 +1,17 @@
 """Forward a follower's writes to the leader and deliver their outcomes.
 
-All writes from one event loop iteration are sent as one ``Forward`` frame, without re-encoding. The
-leader adds them to its open batch and returns their index and outcomes once they are committed. The
-follower responds to its clients only after it has applied that index, so clients read their own
-writes.
+``Forwarding`` sends all writes from one event loop iteration as one ``Forward`` frame, without
+re-encoding. The leader adds them to its open batch, and a ``RemoteReceiver`` returns their index
+and outcomes once they are committed. The follower responds to its clients only after it has applied
+that index, so clients read their own writes.
 
-If the leader is lost, writes that have an origin (a client id and sequence number) are forwarded to
-the next leader. They take effect only once, because the origin identifies duplicates. Other writes
+If the leader is lost, writes that have an origin are forwarded to the next leader. Other writes
 fail with an unknown outcome. Retried writes fail in the same way if no leader appears in time.
 
-Invariants: Every write gets exactly one ``completed`` or ``failed`` call. A write waits at most
-``HOLD_NS`` for a leader and ``RESPONSE_TIMEOUT_NS`` for a response, excluding time during which
-this node was stalled and the extensions for slow disks (see ``slow_log``). Admission control limits
-the queued writes, and ``UNDER_WAY_MAX`` limits the frames in flight.
-
-The leader's side of write forwarding: respond to a follower that has sent a batch of writes.
-
-Each queued write has an *receiver*, the object that receives its outcome. ``RemoteReceiver`` is the receiver
-of all writes in one forwarded batch. The follower's side is in ``forwarding``.
+Invariant: A write waits at most ``HOLD_NS`` for a leader and ``RESPONSE_TIMEOUT_NS`` for a
+response, excluding time during which this node was stalled and the extensions for slow disks (see
+``timeouts``). Admission control limits the queued writes, and ``UNDER_WAY_MAX`` limits the frames
+in flight.
 """
 
 import heapq
@@ -95,8 +89,7 @@ class Forwarding:
     ``_committed`` until this node has applied its entry. A retry moves it back to ``_open``.
     ``waiting_commands`` and ``waiting_bytes`` count the writes in all three stages.
 
-    A ``Proposal`` is a batch of writes. The *receiver* of a write is the object that receives its
-    outcome. A leader is given by its node id, and 0 means that there is no leader to send to.
+    A leader is given by its node id, and 0 means that there is no leader to send to.
     """
 
     def __init__(self, send: Send, clock: Callable[[], int]) -> None:
@@ -215,7 +208,6 @@ class Forwarding:
                 self._repeat_or_fail(sent)
 
     def extend(self, by_ns: int) -> None:
-        """Postpone the timeouts of all pending writes."""
         self._open_since_ns += by_ns
         for sent in self._sent.values():
             sent.sent_ns += by_ns
@@ -250,7 +242,6 @@ class Forwarding:
         return self.take_unsent()
 
     def take_unsent(self) -> Proposal:
-        """Remove and return the writes that have not been sent yet."""
         waiting = self._open
         self._open = Proposal()
         self._uncount(waiting)
@@ -357,7 +348,6 @@ class Forwarding:
         proposal.failed(error, report_to_loop)
 
     def _uncount(self, proposal: Proposal) -> None:
-        """Subtract a batch from the totals of the waiting writes."""
         commands, size = proposal.size
         self.waiting_commands -= commands
         self.waiting_bytes -= size

@@ -4,10 +4,10 @@ A disk counts as full when the next log segment cannot be allocated. At that poi
 the current segment is still free. This space is the *reserve*. A write may use it if it passes
 three tests:
 
-1. The write is needed to keep the registered instances accurate (see ``essential_writes``).
-2. If the write removes an instance from use, ``free >= 8 * spent + 256 KiB`` must hold. Otherwise,
-   the space could run out in the middle of a provider's restart, after the old instance was
-   removed and before the new one is registered.
+1. The write is *essential*: it keeps the registered instances or the access to them accurate.
+2. If it is a *removal*, which may stop an instance from receiving calls, ``free >= 8 * spent + 256
+   KiB`` must hold. Otherwise, the space could run out in the middle of a provider's restart, after
+   the old instance was removed and before the new one is registered.
 3. ``free >= 2 * spent`` must hold, where ``spent`` includes the write itself.
 
 ``free`` is what is left of the reserve, and ``spent`` is what the sender has used since the disk
@@ -15,17 +15,10 @@ became full. For example, take a reserve of 9 MiB and a single sender. Its remov
 it has spent 1 MiB (8 MiB are free), and its other writes stop at 3 MiB (6 MiB are free).
 
 Spending is counted in *budgets*. Each write is charged to a budget of its sender's identity, and to
-one of its *tenant* (a group of identities, see ``tenants``). ``spent`` is the sum of the two, so an
-identity that has spent a lot is stopped before the others in its tenant. An identity that belongs
-to no group is its own tenant, and is charged only once.
+one of its tenant. ``spent`` is the sum of the two, so an identity that has spent a lot is stopped
+before the others in its tenant. An identity that is its own tenant is charged only once.
 
 The accepted writes go through the log as usual, so every API and watch sees them.
-
-Classify writes for a leader whose disk is full (see ``full_disk``).
-
-Such a leader has only a small reserve of log space. It accepts only *essential* writes, which keep
-the registered instances and the access to them accurate. A *removal* is an essential write that may
-stop an instance from receiving calls. Removals are the first to be refused as the space runs out.
 """
 
 from collections import Counter
@@ -191,10 +184,8 @@ class _Write(NamedTuple):
     encoded: bytes
     commands: list[Command]
     receiver: OutcomeReceiver
-    """The object that is notified of the write's outcome."""
     request_id: int
     origin: Origin | None
-    """The id by which a repetition of the write is recognized."""
     protocol: str
     """The protocol in which a client has sent the write, or "" if none is recorded."""
 
@@ -220,7 +211,6 @@ class _Budget(NamedTuple):
     """
 
     party: str
-    """An identity or a tenant."""
     is_from_client: bool
 
 

@@ -3,19 +3,12 @@
 New writes collect in an open batch while the previous batch is being written to disk. The open
 batch is appended as soon as the disk write finishes.
 
-When many clients connect at once, each one writes to attach its session. The queue briefly delays
-these writes, so that they share log entries (see ``gathering``).
+When many clients connect at once, each one writes to attach its session. The queue *gathers* these
+writes for a moment, so that they share log entries.
 
 Pending writes are rerouted when the leader changes. A write that definitely did not reach the log
-is retried. A write with an unknown outcome is retried only if it has a deduplication id
-(``Origin``), which prevents the write from being applied twice.
-
-Invariant: Every write gets exactly one ``completed`` or ``failed`` call.
-
-Decide when the write queue delays the writes of connecting clients.
-
-Each client that connects makes a write to attach its session. When many clients connect at once,
-the queue *gathers* these writes, so that they share log entries.
+is retried. A write with an unknown outcome is retried only if it has an origin, which prevents it
+from being applied twice.
 """
 
 from collections.abc import Callable
@@ -60,47 +53,6 @@ connected directly to the leader.
 """
 
 
-class Gathering:
-    """Tracks whether the write queue is gathering. The states follow each other in this order:
-
-    1. Normally, a write that attaches a session is flushed at once, like any other.
-    2. If it arrives while the write of another client is pending, the queue is *crowded*.
-    3. When a flush has emptied a crowded queue, the queue calls ``start`` and stops flushing.
-    4. Gathering ends after ``GATHER_S``. The queue ends it earlier, by clearing ``is_active``, as
-       soon as any other kind of write arrives.
-    """
-
-    def __init__(self, timers: Timers, on_end: Callable[[], None]) -> None:
-        """``on_end`` is called ``GATHER_S`` after the latest ``start``."""
-        self._timers = timers
-        self._on_end = on_end
-        self.is_crowded = False
-        """Whether gathering begins after the next flush that empties the queue."""
-        self.is_active = False
-        """Whether flushes are postponed so that more sessions can join the open batch."""
-        self._end_timer: Timer | None = None
-        self._latest_session = ""
-
-    def record_arrival(self, session: str, *, has_pending_writes: bool) -> None:
-        """Mark the queue as crowded if another session arrives while writes are pending."""
-        # Consecutive writes of a single session do not make the queue crowded.
-        if session != self._latest_session and has_pending_writes:
-            self.is_crowded = True
-        self._latest_session = session
-
-    def start(self) -> None:
-        """Postpone flushes for up to ``GATHER_S``."""
-        if self._end_timer is not None:
-            self._end_timer.cancel()
-        self.is_active = True
-        self.is_crowded = False
-        self._end_timer = self._timers.call_later(GATHER_S, self._end)
-
-    def _end(self) -> None:
-        self.is_active = False
-        self._on_end()
-
-
 class WriteQueue:
     """The pending writes of one node.
 
@@ -113,8 +65,6 @@ class WriteQueue:
 
     In every role, ``forwarding`` also holds the writes that wait for a retry. ``_reroute`` then
     either leaves them there to be sent, or moves them back to the open batch.
-
-    The *receiver* of a write is the object that receives its outcome.
     """
 
     def __init__(
@@ -148,7 +98,12 @@ class WriteQueue:
         """Whether a call of ``flush`` is already scheduled."""
         self._is_retry_due = False
         """Whether a call of ``_retry`` is already scheduled."""
-        self._gathering = Gathering(timers, on_end=self.flush_soon)
+        self._is_crowded = False
+        """Whether gathering begins after the next flush that empties the queue."""
+        self._is_gathering = False
+        """Whether flushes are postponed so that more sessions can join the open batch."""
+        self._gathering_timer: Timer | None = None
+        self._latest_session = ""
         self._may_offers_wait = False
         """True while ``gather`` runs its callback, whose writes need no immediate flush."""
 
@@ -157,7 +112,6 @@ class WriteQueue:
 
     @property
     def catalog(self) -> Catalog:
-        """The catalog that the writes are applied to."""
         return self._replica.catalog
 
     def waiting(self) -> tuple[int, int]:
@@ -182,9 +136,8 @@ class WriteQueue:
     ) -> None:
         """Queue a write and report its outcome to ``receiver``.
 
-        ``part`` is the result of ``encode_part``. ``origin`` is a deduplication id, which ensures
-        that the write takes effect only once even if the client resubmits it to another node.
-        If the commands came from a MessagePack decoder, pass them as ``decoded`` to save time.
+        ``part`` is the result of ``encode_part``. If the commands came from a MessagePack decoder,
+        pass them as ``decoded`` to save time.
 
         Raises:
             msgspec.DecodeError: The write is malformed, and would stop every node that applied it.
@@ -222,21 +175,25 @@ class WriteQueue:
             self.forwarding.offer(part, commands, receiver, request_id, origin, protocol)
 
         if not self._may_offers_wait:
-            self._gathering.is_active = False  # An ordinary write ends the delay for all writes.
+            self._is_gathering = False  # An ordinary write ends the delay for all writes.
             if not self._is_flush_due:
                 self.flush_soon()
 
     def is_shut_out(self, commands: list[Command]) -> bool:
-        """Return True if the operator keeps this write out of the log."""
         return not names_of(commands).isdisjoint(self.shut_out)
 
     def gather(self, session: str, submit: Callable[[], None]) -> None:
         """Queue a write of a connecting client, which may wait for those of other such clients.
 
-        ``submit`` is a callback that passes the write to ``offer``.
+        ``submit`` is a callback that passes the write to ``offer``. Normally, the write is flushed
+        at once. If it arrives while the write of another client is pending, the queue is *crowded*.
+        When a flush has emptied a crowded queue, the queue stops flushing for ``GATHER_S``, or
+        until any other kind of write arrives.
         """
         pending_commands, _ = self.waiting()
-        self._gathering.record_arrival(session, has_pending_writes=pending_commands > 0)
+        if pending_commands and session != self._latest_session:
+            self._is_crowded = True
+        self._latest_session = session
 
         previous = self._may_offers_wait
         self._may_offers_wait = True
@@ -246,12 +203,24 @@ class WriteQueue:
             self._may_offers_wait = previous
         self.flush_soon()  # This does nothing while the queue is gathering.
 
+    def _start_gathering(self) -> None:
+        if self._gathering_timer is not None:
+            self._gathering_timer.cancel()
+
+        self._is_gathering = True
+        self._is_crowded = False
+        self._gathering_timer = self._timers.call_later(GATHER_S, self._end_gathering)
+
+    def _end_gathering(self) -> None:
+        self._is_gathering = False
+        self.flush_soon()
+
     # Passing the writes on
 
     def flush_soon(self) -> None:
         """Schedule a flush for the end of this event loop iteration, if any writes are queued."""
         log = self._log
-        if self._is_flush_due or self._gathering.is_active or log is None:
+        if self._is_flush_due or self._is_gathering or log is None:
             return
 
         if self.can_append:
@@ -282,10 +251,10 @@ class WriteQueue:
             batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
 
-        if self._gathering.is_crowded:
+        if self._is_crowded:
             has_queued_writes = self._replica.has_open_batch or self.forwarding.has_open
             if not has_queued_writes:
-                self._gathering.start()
+                self._start_gathering()
 
     def cluster_ms(self, now_ns: int) -> int:
         """Return the current cluster time in milliseconds.

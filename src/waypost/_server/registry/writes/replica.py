@@ -1,15 +1,12 @@
-"""Apply committed writes to the catalog, and report the outcome of each write to its submitter.
+"""Apply committed writes to the catalog, and report the outcome of each write to its receiver.
 
-The write queue adds both the encoded and the decoded commands of a write to the open batch.
-The open batch grows while the previous batch is in flight, and then becomes one log entry. When the
-entry is committed, this node applies the commands that it still has in memory, while other nodes
-decode the entry. Outcomes are matched to writes by position, which avoids a future per command.
+The open batch has both the encoded and the decoded commands of each write. It grows while the
+previous batch is in flight, until ``seal`` turns it into a log entry. When the entry is committed,
+this node applies the commands that it still has in memory, while other nodes decode the entry.
+Outcomes are matched to writes by position, which avoids a future per command.
 
-Invariants: Every write gets exactly one ``completed`` or ``failed`` call. Each entry is applied
-exactly once, in index order. A transaction is always the last write in its entry.
-
-A *part* is the encoded form of one write. To *seal* the open batch is to close it for new writes
-and encode it as a log entry.
+Invariants: Each entry is applied exactly once, in index order. A transaction is always the last
+write in its entry.
 """
 
 from bisect import bisect
@@ -44,7 +41,7 @@ a separate entry.
 
 
 class OutcomeReceiver(Protocol):
-    """The object that submitted a write and is notified of the write's outcome."""
+    """The object that is notified of a write's outcome."""
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Handle a write that was committed at ``revision``, with one outcome per command.
@@ -135,7 +132,6 @@ class Proposal:
     def completed(
         self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]], on_bug: OnBug
     ) -> None:
-        """Report the outcomes of each write to the write's submitter."""
         for item, revision, write_outcomes in zip(self.items, revisions, outcomes, strict=True):
             _part, _commands, receiver, request_id, _origin, _protocol = item
             try:
@@ -144,7 +140,6 @@ class Proposal:
                 on_bug(bug)
 
     def failed(self, error: WaypostError, on_bug: OnBug) -> None:
-        """Report an error to the submitter of each write."""
         for _part, _commands, receiver, request_id, _origin, _protocol in self.items:
             try:
                 receiver.failed(request_id, error)
@@ -168,7 +163,6 @@ class Replica:
 
     @property
     def has_open_batch(self) -> bool:
-        """Whether the open batch contains any writes."""
         return bool(self._open.items)
 
     def offer(
@@ -180,12 +174,7 @@ class Replica:
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
-        """Add a write to the open batch.
-
-        ``part`` is the encoded form of ``commands``. ``origin`` is a deduplication id, which
-        ensures that the write takes effect only once even if the client resubmits it to another
-        node.
-        """
+        """Add a write to the open batch. ``part`` is the encoded form of ``commands``."""
         self._open.items.append((part, commands, receiver, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
@@ -246,7 +235,6 @@ class Replica:
         return proposal
 
     def refused(self, batch_id: int, error: WaypostError) -> None:
-        """Fail all writes of a batch."""
         proposal, _ = self._sealed.pop(batch_id)
         self._fail(proposal, error)
 

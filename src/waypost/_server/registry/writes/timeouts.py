@@ -1,8 +1,6 @@
-"""Provide a future for each pending write, and fail the future if the write times out.
+"""Time out the pending writes, and extend the timeouts while the log is waiting for slow disks.
 
 All writes share one timer, because creating a timer costs more than processing a small write.
-
-Extend the timeouts of pending writes while the log is waiting for slow disks.
 
 A write waits for the previous batch and then for its own sync, so a timeout that suits healthy
 disks would fail every write on slow ones. Longer timeouts for everyone would instead delay the
@@ -56,7 +54,6 @@ class AwaitedWrites:
         return self._loop.time() - self._extended_s
 
     def extend(self, by_s: float) -> None:
-        """Postpone the timeouts of all pending writes."""
         self._extended_s += by_s
 
     def expect(self, waiters: Sequence[Waiter]) -> int:
