@@ -1,6 +1,6 @@
 """The commands ``waypost apply``, ``diff`` and ``export``.
 
-The node compares a file's entries with its catalog (``plan`` in ``catalog/declarations.py``), which
+The node compares a file's entries with its catalog (``plan`` in its ``declarations.py``), which
 gives the output of ``diff``. ``apply`` writes one command, for which the catalog plans again and
 makes all changes or none.
 

@@ -117,7 +117,7 @@ class CheckRunner:
     def start(self) -> None:
         """Start running health checks. Without checks, the runner uses almost no CPU time."""
         self._node.observers.on_applied.append(self._on_applied)
-        self._node.observers.check_events.listeners.append(self._on_checks_changed)
+        self._node.observers.on_checks_changed.append(self._on_checks_changed)
         self._scan(is_first=True)
         for entry in self._roster.entries.values():
             self._reaper.restart(entry, after_outage=True)
@@ -129,7 +129,7 @@ class CheckRunner:
         observers = self._node.observers
         if self._on_applied in observers.on_applied:
             observers.on_applied.remove(self._on_applied)
-            observers.check_events.listeners.remove(self._on_checks_changed)
+            observers.on_checks_changed.remove(self._on_checks_changed)
             self._node.on_tick.remove(self._on_tick)
 
         if self._scan_timer is not None:
