@@ -172,7 +172,7 @@ class MeasuredAsgi(MeasuredApp):
 
     def handle(self, scope: Any, receive: Any, send: Any) -> Awaitable[None]:
         """Do the work of calling this object, without the cost of one more coroutine."""
-        # Find the target and classify the request, by the rules of ``request_kinds.kind_of``.
+        # Find the target and classify the request, by the rules of ``kind_of``.
         # This runs for every request, so it is one inline pass over the headers.
         targets = b""
         kind: RequestKind = "probe" if scope.get("path") in PROBE_PATHS else "call"

@@ -14,6 +14,7 @@ the same directory.
 from typing import Final
 
 from waypost._net import protobuf
+from waypost._net.http.grpc import PREFIX_BYTES, with_prefix
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.health_checks import Check, CheckStatus
 
@@ -34,8 +35,6 @@ _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 _FRAME_HEAD_BYTES: Final = 9
 """The length (3 bytes), the type, the flags and the stream (4 bytes) of an HTTP/2 frame."""
-_MESSAGE_HEAD_BYTES: Final = 5
-"""The compression flag and the length (4 bytes) of a gRPC message."""
 _STATUS_FIELD: Final = 0x08
 """The protobuf tag of the status in a response. It is omitted for the status 0."""
 
@@ -71,9 +70,7 @@ def request_of(check: Check) -> bytes:
         )
     )
 
-    name = service.encode()
-    message = protobuf.octets(1, name)
-    data = b"\x00" + len(message).to_bytes(4, "big") + message  # The 0 means uncompressed.
+    data = with_prefix(protobuf.octets(1, service.encode()))
 
     # Two settings of six bytes each: ENABLE_PUSH (2) and HEADER_TABLE_SIZE (1), both set to 0.
     no_push_no_table = b"\x00\x02\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00"
@@ -157,15 +154,15 @@ class GrpcResponseReader:
     def _add_to_message(self, data: bytes) -> ProbeResult | None:
         """Collect the response message, and return the result once it is complete."""
         self._message += data
-        if len(self._message) < _MESSAGE_HEAD_BYTES:
+        if len(self._message) < PREFIX_BYTES:
             return None
 
         is_compressed = self._message[0] != 0
-        size = int.from_bytes(self._message[1:_MESSAGE_HEAD_BYTES], "big")
+        size = int.from_bytes(self._message[1:PREFIX_BYTES], "big")
         if is_compressed or size > FRAME_BYTES_MAX:
             return self._failure("The response message is compressed or too long.")
 
-        body = self._message[_MESSAGE_HEAD_BYTES:]
+        body = self._message[PREFIX_BYTES:]
         return self._result_of_message(body[:size]) if len(body) >= size else None
 
     def _result_of_message(self, message: bytes) -> ProbeResult:

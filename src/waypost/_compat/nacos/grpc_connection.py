@@ -21,6 +21,7 @@ from typing import Final, cast
 import ngh2
 
 from waypost._compat.nacos.stages import CHUNK_BYTES, Stages
+from waypost._net.http.grpc import PREFIX_BYTES, with_prefix
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
@@ -46,11 +47,6 @@ _BIDI_PATH: Final = (b":path", b"/BiRequestStream/requestBiStream")
 _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
 _UNIMPLEMENTED: Final = (*_HEADERS, (b"grpc-status", b"12"))
-_PREFIX_BYTES: Final = 5
-"""The size of a message's prefix: a one-byte compression flag and a four-byte length.
-
-For an uncompressed message the flag is 0, so the whole prefix is the length as a five-byte integer.
-"""
 _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
 
 
@@ -138,7 +134,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
         try:
             http2.send_response(call, _HEADERS)
-            http2.send_data(call, len(message).to_bytes(_PREFIX_BYTES) + message)
+            http2.send_data(call, with_prefix(message))
             http2.send_trailers(call, _OK_TRAILERS)
         except ngh2.NGH2Error:
             return  # The client has canceled the call, so discard the response.
@@ -147,7 +143,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def push(self, message: bytes) -> None:
         """Send a message on the bidirectional stream."""
         try:
-            self._http2.send_data(self._bidi_stream, len(message).to_bytes(_PREFIX_BYTES) + message)
+            self._http2.send_data(self._bidi_stream, with_prefix(message))
         except ngh2.NGH2Error:
             self.close()
         self._stages.send(self)
@@ -292,9 +288,9 @@ class GrpcConnection(asyncio.Protocol, ABC):
         if call not in self._receiving_calls:
             return
         # Usually the data is exactly one uncompressed message, which needs no buffering.
-        is_one_message = int.from_bytes(data[:_PREFIX_BYTES]) == len(data) - _PREFIX_BYTES
+        is_one_message = int.from_bytes(data[:PREFIX_BYTES]) == len(data) - PREFIX_BYTES
         if is_one_message and not self._undelivered and not self.is_slow_after_flush():
-            self._deliver(call, data[_PREFIX_BYTES:])
+            self._deliver(call, data[PREFIX_BYTES:])
         else:
             self._undelivered.setdefault(call, bytearray()).extend(data)
 
@@ -313,10 +309,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
                         "Compressed messages are not supported. Turn off compression in the client."
                     )
 
-                end = _PREFIX_BYTES + int.from_bytes(buffer[:_PREFIX_BYTES])
+                end = PREFIX_BYTES + int.from_bytes(buffer[:PREFIX_BYTES])
                 if len(buffer) < end:
                     break  # The message is incomplete.
-                self._deliver(call, bytes(buffer[_PREFIX_BYTES:end]))
+                self._deliver(call, bytes(buffer[PREFIX_BYTES:end]))
                 del buffer[:end]
                 budget_bytes -= end
 

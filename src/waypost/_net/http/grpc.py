@@ -36,7 +36,7 @@ _UNITS_S: Final = {b"H": 3_600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n":
 _TIMEOUT_DIGITS: Final = 8
 _PRINTABLE: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
 """The bytes that ``grpc-message`` may contain without percent-encoding."""
-_PREFIX_BYTES: Final = 5
+PREFIX_BYTES: Final = 5
 """The size of a frame's prefix, which has one byte of flags and four bytes of length."""
 TRAILERS_FLAG: Final = 0x80
 """The flag of the frame that ends a response of gRPC-Web."""
@@ -55,6 +55,11 @@ class Status(NamedTuple):
 
 
 OK: Final = Status("OK")
+
+
+def with_prefix(message: bytes) -> bytes:
+    """Frame an uncompressed message. Its flags are 0, so the whole prefix is its length."""
+    return len(message).to_bytes(PREFIX_BYTES) + message
 
 
 def is_grpc(head: Head) -> bool:
@@ -152,10 +157,10 @@ class LastFrame:
             data = self._decode_base64(data)
         data = self._partial_frame + data
         start = self._bytes_to_skip
-        while start + _PREFIX_BYTES <= len(data):
+        while start + PREFIX_BYTES <= len(data):
             flags = data[start]
-            size = int.from_bytes(data[start + 1 : start + _PREFIX_BYTES])
-            end = start + _PREFIX_BYTES + size
+            size = int.from_bytes(data[start + 1 : start + PREFIX_BYTES])
+            end = start + PREFIX_BYTES + size
             if not flags & self._flag:
                 start = end
                 continue
