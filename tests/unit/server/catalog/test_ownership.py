@@ -212,7 +212,7 @@ def test_every_client_command_is_charged_or_known_to_be_free() -> None:
 
     names = {command.__name__ for command in get_args(ClientCommand | KeyCommand)}
 
-    assert names == charged | free, "Charge the new command in catalog/charges.py, and list it."
+    assert names == charged | free, "Charge the new command in catalog/quotas.py, and list it."
 
 
 def with_tenants(*names: str) -> Catalog:
