@@ -462,6 +462,7 @@ class Leader:
             self._rounds.read(requester, request_id, state.commit)
 
     def serve_reads(self) -> None:
+        """Respond to the reads that a quorum has confirmed."""
         if self._state.sealed:
             self.fail_reads()
             return
