@@ -12,7 +12,7 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
 from waypost._client.core import ClientCore
-from waypost._client.provider import session as verification
+from waypost._client.provider import session
 from waypost._client.registry import Registry
 from waypost._client.settings.options import connect_options
 from waypost._protocol.access.credentials import ANYONE
@@ -97,8 +97,8 @@ async def test_client_skips_its_address_test_if_the_node_has_no_room(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reachability, "TESTS_PER_S_MAX", 0)
-    monkeypatch.setattr(verification, "VERIFY_PAUSE_S", 3_600)
-    monkeypatch.setattr(verification, "VERIFY_AFTER_S", (3_600,))  # An attempt would never end.
+    monkeypatch.setattr(session, "VERIFY_PAUSE_S", 3_600)
+    monkeypatch.setattr(session, "VERIFY_AFTER_S", (3_600,))  # An attempt would never end.
     async with client_of(connection_string_for(server, await allow(server, "orders"))) as registry:
         await registry.register("orders", port=80)
 
