@@ -99,8 +99,15 @@ def apply(undo: ExitStack, seed: int) -> None:
 
     for name in {"fsync", "fdatasync"} & vars(os).keys():
         replace(os, name, lambda *_: None)
-    # A killed process keeps its files open until the world ends, so it must hold no lock.
-    replace(disk, "try_lock", lambda process, file: not process.is_main or _try_lock(file))
+    replace(disk, "try_lock", _lock_directory)
+
+
+def _lock_directory(process: "Process", file: int, *, is_shared: bool = False) -> bool:
+    # A killed process keeps its files open until the world ends, so it must hold no lock. A shared
+    # lock only tests whether the directory is in use, and is released at once.
+    if not process.is_main and not is_shared:
+        return True
+    return _try_lock(file, is_shared=is_shared)
 
 
 def _new_socket(
