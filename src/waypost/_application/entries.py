@@ -1,8 +1,6 @@
-"""Convert the tables of a configuration file to the registry's entries, and back.
+"""Convert the tables of a configuration file to the registry's entries, and back to TOML.
 
 A table has durations as text, as in ``hold = "2m"``, and an entry has them as ``hold_ms``.
-
-Format entries and their values as TOML.
 """
 
 from typing import Any, Final
@@ -191,7 +189,6 @@ def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:
 
 
 def calls_table(calls: CallSettings) -> CallsTable:
-    """Convert call settings to their table."""
     values = values_of(calls)
     for key in CALL_DURATIONS:
         duration_ms = values.pop(f"{key}_ms", None)
@@ -222,7 +219,6 @@ def _trust_table(rule: TrustRule) -> TrustTable:
 
 
 def entry_text(key: EntryKey, entry: Entry) -> str:
-    """Format an entry as a table of TOML."""
     values = values_of(table_of(entry))
     heading = f"[{key_text(key)}]"
     return "\n".join([heading, *_lines_of(values)])
@@ -240,7 +236,6 @@ def calls_text(calls: CallSettings) -> str:
 
 
 def line_text(key: tuple[str, ...], value: object) -> str:
-    """Format a key and its value as a line of TOML."""
     return f"{key_text(key)} = {value_text(value)}"
 
 

@@ -1,10 +1,4 @@
-"""Read configuration files. Every error names the file and the key.
-
-An *entry* is a declaration that the registry stores, such as a service or an identity. The *source*
-is the name under which it stores the entries of one configuration. A *program* is the description
-of a process, which only the machines read. The *stage* says whether the file is used by ``waypost
-up`` or in production.
-"""
+"""Read configuration files. Every error names the file and the key."""
 
 import os
 from collections.abc import Collection, Iterator
@@ -420,14 +414,14 @@ def _add_identities(
     entries: dict[EntryKey, Written], programs: Collection[FileProgram], namespace: str
 ) -> None:
     """Add an identity for each program. Raise ``Invalid`` if two programs would share one."""
-    owners = dict[str, FileProgram]()
+    by_identity = dict[str, FileProgram]()
     for program in programs:
         try:
             identity = _add_identity(entries, program, namespace)
         except Invalid as error:
             raise Invalid(f"{program.place}: {error.message}") from None
 
-        _add_once(owners, identity, program)
+        _add_once(by_identity, identity, program)
 
 
 def _add_identity(entries: dict[EntryKey, Written], program: FileProgram, namespace: str) -> str:

@@ -1,21 +1,14 @@
 """A program of ``services.toml`` as it runs on this machine, with the values of its variables.
 
-The values in a program's table may use variables, as in ``replicas = "${N:-2}"``. A ``Scope`` holds
-the variables and expands the values. An *upstream* is an address that the program calls, normally
-through the proxy (see ``local_upstreams``).
-
-The variables that the values in a program's table may use on this machine.
-
-The addresses that a program calls on this machine, and which of them lead through the proxy.
-
-An *upstream* is a key of the program's table ``upstreams``. It is a variable or a fixed port::
+The values in a program's table may use variables, as in ``replicas = "${N:-2}"``. So may its
+upstreams, each of which is a fixed port or a variable::
 
     [services.web.run.upstreams]
     9000 = "orders"
     CARTS_URL = "${CARTS:-http://carts.waypost}"
 
 An address normally names a service, and leads through the proxy. In the second line, that is only
-the *default* of the variable CARTS. If a machine sets CARTS to "https://carts.example.com", the
+the default of the variable CARTS. If a machine sets CARTS to "https://carts.example.com", the
 upstream has an *outside* address, which bypasses the proxy.
 """
 
@@ -58,7 +51,7 @@ _EXIT_S: Final = 1.0
 """How long ``waypost run`` may take to send its last reports after a worker or a job has ended."""
 
 
-class Scope:
+class _Scope:
     """A program and its variables, in three layers. A later layer wins over an earlier one.
 
     1. ``from_env_file``: The variables that the table needs from the ``.env`` file.
@@ -97,11 +90,11 @@ class Scope:
         from_env_file = {name: in_file[name] for name in in_file if name in missing}
         return cls(program, from_env_file, environment)
 
-    def adding(self, more: Environment) -> "Scope":
+    def adding(self, more: Environment) -> "_Scope":
         """Return a scope with further variables in its last layer."""
-        return Scope(self.program, self.from_env_file, self.environment, {**self._added, **more})
+        return _Scope(self.program, self.from_env_file, self.environment, {**self._added, **more})
 
-    def adding_env_entries(self) -> "Scope":
+    def adding_env_entries(self) -> "_Scope":
         """Return a scope that also has the entries of the table's ``env`` that can be expanded.
 
         An entry is left out if it needs a variable that is not set. That is normal for an entry
@@ -139,11 +132,11 @@ class OutsideAddress(NamedTuple):
 
 def outside_addresses(program: FileProgram, environment: Environment) -> dict[str, OutsideAddress]:
     """Return the upstreams that bypass the proxy, by key. Other variables need not be set."""
-    scope = Scope.load(program, environment, program.variable_names)
-    return find_outside_addresses(scope.adding_env_entries())
+    scope = _Scope.load(program, environment, program.variable_names)
+    return _find_outside_addresses(scope.adding_env_entries())
 
 
-def find_outside_addresses(scope: Scope) -> dict[str, OutsideAddress]:
+def _find_outside_addresses(scope: _Scope) -> dict[str, OutsideAddress]:
     """Return the upstreams that bypass the proxy with the variables of a scope, by key."""
     addresses = dict[str, OutsideAddress]()
     for key, text in scope.program.table.upstreams.items():
@@ -169,7 +162,7 @@ def _replaceable_in(text: str) -> list[str]:
     return [name for name, default in variables.references_in(text) if names_a_service(default)]
 
 
-def expand_addresses(scope: Scope) -> dict[str, str]:
+def _expand_addresses(scope: _Scope) -> dict[str, str]:
     """Return the address of each upstream, with its variables replaced."""
     return {
         key: scope.expand(f"upstreams.{key}", str(text))
@@ -177,7 +170,7 @@ def expand_addresses(scope: Scope) -> dict[str, str]:
     }
 
 
-def upstream_arguments(
+def _upstream_arguments(
     program: FileProgram, addresses: Mapping[str, str], outside: Container[str]
 ) -> list[str]:
     """Return the values of ``--upstream`` for the addresses that lead through the proxy.
@@ -276,7 +269,7 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
 
     def expanded_env(self, environment: Environment) -> dict[str, str]:
         """Return the table's variables, each of which can use those before it."""
-        scope = Scope(self, self.from_env_file, environment)
+        scope = _Scope(self, self.from_env_file, environment)
 
         env = dict[str, str]()
         for name, text in self.table.env.items():
@@ -284,7 +277,7 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
         return env
 
     def expanded_command(self, environment: Environment) -> tuple[str, ...]:
-        scope = Scope(self, self.from_env_file, environment)
+        scope = _Scope(self, self.from_env_file, environment)
         return tuple(scope.expand("command", word) for word in self.command)
 
 
@@ -302,7 +295,7 @@ def on_this_machine(
         Invalid: A variable is not set, or a value is invalid.
     """
     flags = flags or {}
-    scope = Scope.load(program, environment, program.variable_names)
+    scope = _Scope.load(program, environment, program.variable_names)
 
     directory = _directory_of(program, scope)
     replicas = _replicas_of(program, scope)
@@ -313,12 +306,12 @@ def on_this_machine(
     scope_in_directory = scope.adding({"PWD": str(directory)})
     upstream_scope = scope_in_directory.adding_env_entries()
 
-    outside = find_outside_addresses(upstream_scope)
-    addresses = expand_addresses(upstream_scope)
+    outside = _find_outside_addresses(upstream_scope)
+    addresses = _expand_addresses(upstream_scope)
     if program.namespace != program.environment:  # The file itself names a namespace.
         proxied = {key: address for key, address in addresses.items() if key not in outside}
         program.require_reachable_upstreams(program.namespace, proxied)
-    arguments = upstream_arguments(program, addresses, outside)
+    arguments = _upstream_arguments(program, addresses, outside)
     if arguments:
         options["upstream"] = *arguments, *options.get("upstream", ())
     _validate(program, options, flags)
@@ -344,11 +337,11 @@ def port_in_table(program: FileProgram, environment: Environment) -> str:
     if written is msgspec.UNSET:
         return ""
 
-    scope = Scope.load(program, environment, variables.names_in(str(written)))
+    scope = _Scope.load(program, environment, variables.names_in(str(written)))
     return scope.expand("port", str(written))
 
 
-def _directory_of(program: FileProgram, scope: Scope) -> Path:
+def _directory_of(program: FileProgram, scope: _Scope) -> Path:
     relative = scope.expand("directory", program.table.directory)
     directory = (program.file.parent / relative).absolute()
     if program.is_built and not directory.is_dir():
@@ -362,7 +355,7 @@ def _data_folder_of(program: FileProgram, environment: Environment) -> Path:
     return program.file.absolute().with_name(".waypost") / program.name.replace("/", ".")
 
 
-def _replicas_of(program: FileProgram, scope: Scope) -> int:
+def _replicas_of(program: FileProgram, scope: _Scope) -> int:
     text = scope.expand("replicas", str(program.table.replicas))
     if not (text.isdecimal() and int(text) <= MACHINE_REPLICAS_MAX):
         raise program.invalid("replicas", f"The value is invalid. Use 0 to {MACHINE_REPLICAS_MAX}.")
@@ -372,7 +365,7 @@ def _replicas_of(program: FileProgram, scope: Scope) -> int:
     return int(text)
 
 
-def _times_of(program: FileProgram, scope: Scope) -> str:
+def _times_of(program: FileProgram, scope: _Scope) -> str:
     times = scope.expand("schedule", program.schedule)
     try:
         check_schedule(times)
@@ -381,7 +374,7 @@ def _times_of(program: FileProgram, scope: Scope) -> str:
     return times
 
 
-def _options_of(program: FileProgram, scope: Scope, flags: OptionValues) -> dict[str, Any]:
+def _options_of(program: FileProgram, scope: _Scope, flags: OptionValues) -> dict[str, Any]:
     """Return the parsed options of the table, with those in ``flags`` taking precedence."""
     options = dict[str, Any]()
     if program.mtls:

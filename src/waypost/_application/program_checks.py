@@ -27,14 +27,14 @@ _FIXES_OF_SHARED_PORTS: Final = {
 
 
 def checked_program(
-    written: FileProgram, environment: Environment, port_owners: dict[int, str]
+    written: FileProgram, environment: Environment, port_claims: dict[int, str]
 ) -> LocalProgram:
     """Fill in a program's variables, and check that its replicas can start.
 
     Args:
         written: The program as it is written.
         environment: The variables of its processes.
-        port_owners: Maps each fixed port to the file and the key that claim it. The function adds
+        port_claims: Maps each fixed port to the file and the key that claim it. The function adds
             this program's ports, so pass the same dict for all programs.
 
     Raises:
@@ -54,7 +54,7 @@ def checked_program(
         raise program.invalid("data", "Several replicas cannot share the folder. Remove replicas.")
 
     for key, port in fixed_ports(program, is_local=True):
-        _check_port(program, key, port, port_owners)
+        _check_port(program, key, port, port_claims)
     return program
 
 
@@ -112,15 +112,15 @@ def fixed_ports(program: LocalProgram, *, is_local: bool = False) -> Iterator[tu
             yield f"upstreams.{number}", int(number)
 
 
-def _check_port(program: LocalProgram, key: str, port: int, owners: dict[int, str]) -> None:
+def _check_port(program: LocalProgram, key: str, port: int, claims: dict[int, str]) -> None:
     if program.replicas > 1:
         fix = _FIXES_OF_SHARED_PORTS.get(key, "Give the program the address in a variable instead.")
         raise program.invalid(key, f"Several replicas cannot share the port {port}. {fix}")
 
     place = f"{program.place}.{key}"
-    owner = owners.setdefault(port, place)
-    if owner != place:
-        raise program.invalid(key, f"The port {port} is also in {owner}. Choose another one.")
+    first = claims.setdefault(port, place)
+    if first != place:
+        raise program.invalid(key, f"The port {port} is also in {first}. Choose another one.")
 
 
 def require_free(program: LocalProgram, key: str, port: int) -> None:

@@ -1,9 +1,8 @@
 """The programs of a file, which are its ``run`` tables, its workers and its jobs.
 
 This module reads no variable, so a program's identity and grants are the same on every machine.
-It checks the constant values. ``local_programs`` adds and checks the values of one machine.
-
-The rules for the keys ``volumes`` and ``temporary``. This module performs no I/O.
+It checks the constant values, including the paths of ``volumes`` and ``temporary``.
+``local_programs`` adds and checks the values of one machine.
 """
 
 import re
@@ -62,7 +61,7 @@ def keys_and_paths(table: RunTable) -> Iterator[tuple[str, str]]:
         yield "temporary", path
 
 
-def check_paths(table: RunTable) -> None:
+def _check_paths(table: RunTable) -> None:
     """Raise ``Invalid`` unless all paths are below the file's folder, and none contains another."""
     earlier = list[str]()
     for key, path in keys_and_paths(table):
@@ -235,7 +234,7 @@ def program_of(
     _check_variables(table)
     _check_env(table, kind)
     _check_calls(table)
-    check_paths(table)
+    _check_paths(table)
 
     mtls = ""
     is_canary = False

@@ -21,7 +21,7 @@ from waypost._application.variables import Environment
 
 _MOUNTS: Final = Path("/proc/self/mountinfo")
 _SAVED_NAME: Final = re.compile(rb"/[^/]+@[^/]+\.env(//deleted)?\Z")
-"""Matches the source of a mount that is named PROGRAM@VERSION.env."""
+"""Matches the origin of a mount that is named PROGRAM@VERSION.env."""
 _ESCAPE: Final = {"'": re.compile(r"\\([\\'])"), '"': re.compile(r"""\\([\\'"abfnrtv])""")}
 _REFERENCE: Final = re.compile(r"\$\{(?P<name>[^}:]*)(?::-(?P<default>[^}]*))?\}")
 
@@ -86,7 +86,7 @@ def is_saved(file: Path) -> bool:
     path = bytes(file.resolve())
     escaped = re.sub(rb"[ \t\n\\]", lambda match: b"\\%03o" % ord(match[0]), path)
     for mount in mounts:
-        source, target = mount.split(b" ")[3:5]
-        if target == escaped and _SAVED_NAME.search(source):
+        origin, target = mount.split(b" ")[3:5]
+        if target == escaped and _SAVED_NAME.search(origin):
             return True
     return False

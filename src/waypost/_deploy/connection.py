@@ -1,16 +1,15 @@
 """The connection between a command and its process on a machine, here or through ``ssh``.
 
 ``waypost deploy``, ``exec`` and ``logs`` start themselves on each machine, as root, and talk over
-that process's standard streams. After the ``greeting``, both sides send *frames*, each of which is
-a length followed by a message. The machine ends its work when the command's heartbeats stop.
+that process's standard streams.
 
-The handshake with which a command and a machine make sure that they understand each other.
+The machine first sends a *greeting*: a line with its version and a digest of its messages' types,
+because the builds between two versions share a number. If the command has the same line, it sends
+that line back. Otherwise, it only disconnects, since it cannot know what the machine would make of
+a message. Every build must keep the beginning of that line, by which all others recognize it.
 
-The machine sends a line with its release and a digest of its messages' types, because the builds
-between two releases share a number. If the command has the same line, it sends that line back.
-Otherwise, it only disconnects, since it cannot know what the machine would make of a message.
-
-Every build must keep the beginning of that line, by which all others recognize it.
+Both sides then send frames, each of which is a length followed by a message. The machine ends its
+work when the command's heartbeats stop.
 """
 
 import hashlib
@@ -294,9 +293,8 @@ def accept(greeting: bytes) -> Connection | None:
             return connection
 
     # ssh shows this to the user, whose command may know only the number of its release.
-    with suppress(OSError):
-        warn(
-            f"{socket.gethostname()} has the build {build_in(greeting)}, which the command has not "
-            "accepted. Both need the same build, even if their versions are equal."
-        )
+    warn(
+        f"{socket.gethostname()} has the build {build_in(greeting)}, which the command has not "
+        "accepted. Both need the same build, even if their versions are equal."
+    )
     return None

@@ -1,10 +1,8 @@
 """Remembers the contents of a release folder, so that a later deploy can tell if they have changed.
 
-A manifest has the hash of each file. It also has the file's *stamp*, which is its size and times.
+A *manifest* has the hash of each file. It also has the file's *stamp*, which is its size and times.
 A file is read again only if its stamp differs. No link is followed, so root reads nothing outside
 the folder.
-
-A folder's *revision* is a number that grows whenever a deploy finds its files changed.
 
 The manifest of a shipped release lists only the files that were sent, so the output of its build
 does not count. Its stamps lack the change time, which each hard link from a later release alters.
@@ -61,7 +59,6 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class _Manifest(msgspec.Struct, frozen=True):
     revision: int
-    """The folder's revision, which grows when a deploy finds its files changed."""
     files: dict[bytes, Entry]
     """The files by their relative paths."""
     intact_since: int = 0
@@ -223,7 +220,7 @@ class Manifests:
             return not (manifest.shipped_folder and Tree(folder).status_of(path))
 
         paths = sorted(filter(counts, before.files.keys() | files.keys()))
-        return visible(os.fsdecode(next(filter(differs, paths), b"")))
+        return shown_path(next(filter(differs, paths), b""))
 
     def prune(self, folders: Sequence[Path]) -> None:
         """Delete the manifests that no deploy can need. ``folders`` ends with the latest."""
@@ -272,6 +269,11 @@ def edited_release(folder: str, file: str) -> str:
     )
 
 
+def shown_path(path: bytes | Path) -> str:
+    """Return a path for a message, with escapes for control characters and invalid bytes."""
+    return visible(os.fsdecode(path))
+
+
 def shipped_stamp(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_size, status.st_mtime_ns, 0
 
@@ -288,7 +290,6 @@ def directories_to(directory: bytes) -> Iterator[bytes]:
 
 
 def read_blocks(path: bytes) -> Iterator[bytes]:
-    """Yield the contents of a file."""
     # Somebody may have replaced the file with a link or a pipe since it was listed.
     descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
     try:
@@ -328,7 +329,7 @@ def _compared(folder: Path, stored: _Manifest) -> _Scan:
         elif current[path].stamp != file.stamp:
             files[path] = Entry(file.digest, current[path].stamp)
 
-    changed_file = visible(os.fsdecode(min(changed, default=b"")))
+    changed_file = shown_path(min(changed, default=b""))
     has_added_files = not is_shipped and any(path not in files for path in _paths_in(folder))
     comparison = Comparison(stored.revision, changed_file, has_added_files)
     return _Scan(replace(stored, files=files), comparison, is_saved=files == stored.files)

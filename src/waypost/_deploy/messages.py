@@ -1,21 +1,4 @@
-"""The values that ``waypost deploy`` (the command) and its processes on the machines exchange.
-
-A *program* is a service, a worker or a job, and is described by a *table* in the application's
-file. A job without a schedule is a *one-time job*, which the deploy itself runs. A *release* is a
-folder with that file and the code. Its *revision* grows when a deploy finds its files changed. The
-*record* is the registry's account of the application's deploys.
-
-A deploy exchanges these values, in this order:
-
-1. Each machine returns a ``Survey`` of the release and of the versions that it has installed.
-2. The command sends each machine a ``Beginning``. The machine *confirms* the versions that stay, by
-   storing the deploy's number for them. Only a deploy with a higher number can then stop them.
-3. A machine starts a new version, and reports its state as a ``Trial``. For a service, the first
-   machine also fetches the registry's ``Verdict``.
-4. If the version is healthy, the machine *accepts* it, so that a boot starts it, and returns an
-   ``AcceptedVersion``.
-5. The first machine applies the file to the registry, and returns the ``Outcome``.
-"""
+"""The values that ``waypost deploy`` and its processes on the machines exchange."""
 
 import re
 from typing import Annotated, Final, Literal
@@ -58,7 +41,6 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     kind: ProgramKind
     version: _Text
     folder: _Text
-    """The release folder from which this version runs."""
     replicas: _Replicas
     has_data: bool
     is_scheduled: bool
@@ -74,7 +56,6 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def runs_once(self) -> bool:
-        """Whether the program is a job that the deploy has run, and that no boot starts."""
         return self.kind == "job" and not self.is_scheduled
 
 
@@ -101,7 +82,6 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def runs_once(self) -> bool:
-        """Whether the deploy itself runs the program to its end."""
         return self.kind == "job" and not self.is_scheduled
 
     def is_placed_on(self, machine: str) -> bool:
@@ -170,7 +150,6 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a deploy must know about a machine before it changes anything."""
 
     source: str
-    """The application's name."""
     folder: str
     """The path of the release, without links."""
     file_digest: str
@@ -185,7 +164,6 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The names in ``.env`` that no table uses."""
 
     accepted: dict[str, AcceptedVersion]
-    """The version that this machine has accepted, by program."""
     confirmations: dict[str, Confirmation]
     """The confirmation of each accepted program that has one."""
     damaged: tuple[str, ...]
@@ -224,13 +202,10 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that a machine needs before a deploy's first change."""
 
     deploy: int
-    """The deploy's number."""
     record_id: str = ""
-    """The ``id`` of the application's record."""
     is_copy: bool = False
     """Whether the units and the tokens here are those of another machine, and must go."""
     revision: int
-    """The revision of the release folder."""
     staying: tuple[str, ...] = msgspec.field(name="confirmed")
     """The accepted programs that should keep running here, and which the machine confirms."""
     kept: tuple[str, ...]

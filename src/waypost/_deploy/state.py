@@ -1,8 +1,7 @@
 """The files that a deploy keeps on a machine for one application, apart from the units.
 
-docs/reference/stability.md lists them. A later build of Waypost must be able to read all of them.
-A program that still runs an earlier build must be able to read its *confirmation*, the file which
-states that this machine should run the program's version.
+docs/reference/stability.md lists them. A later build of Waypost must be able to read all of them,
+and a program that still runs an earlier build must be able to read its confirmation.
 """
 
 from collections.abc import Iterable
@@ -54,8 +53,7 @@ class MachineState:
 
     def create(self, key: str, inheritance: Inheritance) -> None:
         """Bring the files into the current format. ``key`` is "" unless this machine has one."""
-        for directory in self.directory.parent, self.directory:
-            create_directory(directory)
+        self.create_private_directory()
         for directory in self._public.parent, self._public:
             create_directory(directory, 0o755)
 
@@ -68,12 +66,15 @@ class MachineState:
                 systemd_host.write_file(self.directory / "inheritance.json", encoded, 0o600)
             systemd_host.write_file(self.directory / "format", f"{FORMAT}\n", 0o600)
 
+    def create_private_directory(self) -> None:
+        for directory in self.directory.parent, self.directory:
+            create_directory(directory)
+
     def key(self) -> str:
         """Return the secret key from which versions are derived, or "" if none is stored."""
         return _text_of(self.directory / "key")
 
     def record_copy(self) -> ApplicationRecord | None:
-        """Return this machine's copy of the application's record in the registry, if it has one."""
         text = _text_of(self.directory / "record.json")
         return msgspec.json.decode(text, type=ApplicationRecord) if text else None
 
@@ -93,11 +94,11 @@ class MachineState:
         for file in self.directory.glob("*.token"):
             file.unlink()
 
-    def store_owner(self, mark: Mark) -> None:
-        """Record which application a program belongs to, because its log outlives its units."""
-        owner = Mark(mark.source, mark.program, namespace=mark.namespace)
+    def store_program(self, mark: Mark) -> None:
+        """Store which application a program belongs to, because its log outlives its units."""
+        stored = Mark(mark.source, mark.program, namespace=mark.namespace)
         systemd_host.write_file(
-            self.directory / f"{mark.program}.owner", msgspec.json.encode(owner), 0o600
+            self.directory / f"{mark.program}.owner", msgspec.json.encode(stored), 0o600
         )
 
     def saved_file(self, program: str, version: str, suffix: str) -> Path:
@@ -135,8 +136,8 @@ def stored_copies(root: Path) -> list[ApplicationRecord]:
     return [copy for copy in copies if copy is not None]
 
 
-def stored_owners(root: Path) -> list[Mark]:
-    """Return the programs that ``store_owner`` has stored, of all applications."""
+def stored_programs(root: Path) -> list[Mark]:
+    """Return the programs that ``store_program`` has stored, of all applications."""
     files = sorted(root.glob(f"var/lib/{STATE_NAME}/*/*.owner"))
     return [msgspec.json.decode(file.read_bytes(), type=Mark) for file in files]
 

@@ -116,7 +116,6 @@ def reload_units() -> None:
 
 
 def states_of(units: Iterable[str]) -> dict[str, UnitState]:
-    """Return the state of each unit, by name."""
     names = list(units)
     if not names:
         return {}

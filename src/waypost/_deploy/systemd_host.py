@@ -111,6 +111,12 @@ def write_file(path: Path, text: str | bytes, mode: int = 0o644, group: str | No
     return True
 
 
+def delete_tree(folder: Path, *, check: bool = True) -> None:
+    """Delete a folder, without following a link or entering another file system."""
+    # Unlike shutil.rmtree, rm copes with any depth.
+    run("rm", "-rf", "--one-file-system", "--", str(folder), check=check)
+
+
 def _sync_directory(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:

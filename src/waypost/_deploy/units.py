@@ -154,7 +154,7 @@ def booted_units(account: str, accepted: AcceptedVersion) -> list[str]:
 
 
 def mark_in(text: str) -> Mark | None:
-    """Return the owner of a unit, or None if it is not from this command."""
+    """Return the mark of a unit, or None if it is not from this command."""
     mark_text = mark_text_in(text)
     return msgspec.json.decode(mark_text, type=Mark) if mark_text else None
 
@@ -265,5 +265,5 @@ def target_text(source: str, program: str, accepted: AcceptedVersion, namespace:
 
 def _text(mark: Mark, unit: Sequence[str], heading: str, section: Sequence[str]) -> str:
     description = f"Description={mark.program} {mark.version} of {mark.source}"
-    owner = _MARK + msgspec.json.encode(mark).decode()
-    return "\n".join((HEADER, "[Unit]", description, owner, *unit, "", heading, *section, ""))
+    mark_line = _MARK + msgspec.json.encode(mark).decode()
+    return "\n".join((HEADER, "[Unit]", description, mark_line, *unit, "", heading, *section, ""))

@@ -113,7 +113,7 @@ def remembered_nodes(patch: pytest.MonkeyPatch) -> None:
 
 def confirmed_trials(patch: pytest.MonkeyPatch) -> None:
     def prepare_trial(self: Installation, name: str, version: str, job_key: str) -> None:
-        self.trials.prepare(name, version, job_key=job_key, revision=self._revision)
+        self._add_trial(name, version, job_key)
 
     patch.setattr(Installation, "prepare_trial", prepare_trial)
 

@@ -127,10 +127,10 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
     recorded = list[tuple[str, ...]]()
     real_run = systemd_host.run
 
-    def run(*words: str) -> None:
+    def run(*words: str, check: bool = True) -> None:
         recorded.append(words)
         if words[0] == "rm":
-            real_run(*words)
+            real_run(*words, check=check)
 
     monkeypatch.setattr(systemd_host, "run", run)
     monkeypatch.setattr(os, "fsync", os.fstat)  # Thousands of real syncs would take long.
@@ -644,7 +644,7 @@ class Power:
 
         return operate
 
-    def _run(self, *words: str) -> None:
+    def _run(self, *words: str, check: bool = True) -> None:
         if words[0] == "rm":
             self._unsynced.clear()
             shutil.rmtree(words[-1])  # The power can fail between two files.

@@ -18,7 +18,7 @@ from waypost._deploy.on_machine.survey import read_release
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.operate.inventory import programs_on
 from waypost._deploy.operate.one_off_unit import start_command
-from waypost._deploy.state import FORMAT, MachineState, stored_owners
+from waypost._deploy.state import FORMAT, MachineState, stored_programs
 from waypost._protocol.native.applications import ApplicationRecord, supersession_of
 from waypost._supervisor import standing
 from waypost.errors import Rejected
@@ -115,7 +115,7 @@ def test_volume_is_found_with_its_user(frozen: Fleet) -> None:
 
 
 def test_every_program_has_a_log_and_can_run_a_command(frozen: Fleet) -> None:
-    owners = [mark.program for mark in stored_owners(frozen.m1.root)]
+    owners = [mark.program for mark in stored_programs(frozen.m1.root)]
     assert owners == ["api", "db", "mail", "migrate", "report"]
 
     for program in programs_on(frozen.m1.root):

@@ -1,9 +1,14 @@
 """The part of ``waypost deploy`` that runs as root on each machine.
 
-``machine`` has the requests. ``survey`` reads and checks the release folder. ``installation`` moves
-the units between ``trial_units``, ``accepted_programs`` and ``leftovers``, with the settings from
-``replica_settings`` and ``volumes``. ``neighbors`` keeps programs away from each other's ports.
+``Machine`` in ``machine`` has one method for each request:
 
-On the first machine, ``registry`` applies the file in the stages of ``stages``, and judges new
-versions through ``rollouts`` and ``verdicts``.
+1. ``survey`` reads and checks the release folder.
+2. ``installation`` starts, accepts and removes the units, whose contents ``replica_settings``
+   chooses. ``accepted_programs`` looks after the versions that stay.
+3. On the lead, ``registry_client`` applies the file, and fetches the verdicts through ``rollouts``.
+
+Each replica is a systemd unit. Each program also has a systemd *target*, which describes its
+accepted version and lists the units that a boot starts. A unit that is neither accepted nor on
+trial is a *leftover*, like that of a replaced version. Every unit's file has a *mark*, which names
+its application, program and version.
 """

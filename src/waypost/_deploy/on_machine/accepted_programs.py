@@ -1,19 +1,8 @@
-"""Describes and starts the accepted versions of one application's programs on this machine.
+"""Describes, checks and starts the accepted versions of one application on this machine.
 
-A version is *accepted* once a deploy has found it healthy. The program's systemd *target* then
-describes the version, and lists the units that a boot starts. A program is *damaged* if the files
-in the release folder of its accepted version have changed since then.
-
-A version's *confirmation* is a file with the number of the latest deploy that wanted the version to
-run here. The running program compares that number with the application's record in the registry,
-and stops if a later deploy has replaced or moved it.
-
-A *one-time job* (``runs_once``) is a job without a schedule. No boot starts it, so its accepted
-version needs neither a confirmation nor its release folder.
-
-Reads from systemd how the installed programs of an application are doing on this machine.
-
-A program's *accepted* version is the one that has passed a deploy, and that a boot starts.
+A program is *damaged* if the files in the release folder of its accepted version have changed since
+the acceptance. No boot starts a one-time job (``runs_once``), so its accepted version needs neither
+a confirmation nor its release folder.
 """
 
 from collections.abc import Collection, Mapping
@@ -36,39 +25,6 @@ from waypost._deploy.systemctl import states_of, systemctl
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation
-
-
-def fault(files: UnitFiles, name: str) -> str:
-    """Return what is wrong with an accepted version's units, such as "is starting", or ""."""
-    accepted = files.accepted()[name]
-    for state in states_of(files.booted_units(name, accepted)).values():
-        if not state.is_active:
-            return state.ending
-
-        # A worker is a program that the registry does not check, so it counts as healthy once it
-        # has run for ``STEADY_S``. A service that has restarted must pass the same test, because
-        # its health in the registry does not show repeated crashes.
-        must_stay_up = accepted.kind == "worker" or state.restarts > 0
-        if must_stay_up and state.uptime_s < STEADY_S:
-            return "keeps restarting" if state.restarts else "is starting"
-    return ""
-
-
-def is_starting(files: UnitFiles, name: str) -> bool:
-    """Return True if an accepted replica has only just started, and has not crashed since."""
-    for state in states_of(files.booted_units(name, files.accepted()[name])).values():
-        is_young = state.is_active and state.uptime_s < BOOT_S
-        if (state.is_starting or is_young) and not state.restarts:
-            return True
-    return False
-
-
-def ongoing_runs(files: UnitFiles, name: str) -> list[OngoingRun]:
-    """Return the processes of all versions of a job, without those that wait for their turn."""
-    marks = files.marks()
-    jobs = [unit for unit, mark in marks.items() if mark.program == name and mark.runs_to_end]
-    running = [unit for unit, state in states_of(jobs).items() if state.is_activating]
-    return [OngoingRun(marks[unit].version, unit) for unit in running]
 
 
 class AcceptedPrograms:
@@ -94,7 +50,6 @@ class AcceptedPrograms:
     # Reading
 
     def versions(self) -> dict[str, AcceptedVersion]:
-        """Return the accepted version of each program."""
         versions = self._files.accepted()
         for name, accepted in versions.items():
             if not accepted.machine:  # Format 2 had the name only in the confirmation.
@@ -127,7 +82,6 @@ class AcceptedPrograms:
         return [str(folder) for folder in folders if folder.parent == self._release.path.parent]
 
     def damaged(self) -> tuple[str, ...]:
-        """Return the programs whose release folders have changed since they were accepted."""
         manifests = self._state.manifests
 
         names = list[str]()
@@ -152,6 +106,38 @@ class AcceptedPrograms:
         """Return the accepted versions of some programs, without the damaged programs."""
         undamaged = set(names).difference(self.damaged())
         return {name: accepted for name, accepted in self.versions().items() if name in undamaged}
+
+    def fault(self, name: str) -> str:
+        """Return what is wrong with an accepted version's units, such as "is starting", or ""."""
+        accepted = self._files.accepted()[name]
+        for state in states_of(self._files.booted_units(name, accepted)).values():
+            if not state.is_active:
+                return state.ending
+
+            # The registry does not check a worker, so it counts as healthy once it has run for
+            # ``STEADY_S``. A service that has restarted must pass the same test, because its health
+            # in the registry does not show repeated crashes.
+            must_stay_up = accepted.kind == "worker" or state.restarts > 0
+            if must_stay_up and state.uptime_s < STEADY_S:
+                return "keeps restarting" if state.restarts else "is starting"
+        return ""
+
+    def is_starting(self, name: str) -> bool:
+        """Return True if an accepted replica has only just started, and has not crashed since."""
+        for state in states_of(
+            self._files.booted_units(name, self._files.accepted()[name])
+        ).values():
+            is_young = state.is_active and state.uptime_s < BOOT_S
+            if (state.is_starting or is_young) and not state.restarts:
+                return True
+        return False
+
+    def ongoing_runs(self, name: str) -> list[OngoingRun]:
+        """Return the processes of all versions of a job, without those that wait for their turn."""
+        marks = self._files.marks()
+        jobs = [unit for unit, mark in marks.items() if mark.program == name and mark.runs_to_end]
+        running = [unit for unit, state in states_of(jobs).items() if state.is_activating]
+        return [OngoingRun(marks[unit].version, unit) for unit in running]
 
     # Changing
 
@@ -185,7 +171,7 @@ class AcceptedPrograms:
             for number, unit in enumerate(unit_names, 1):
                 own_ports = marks[unit].ports if unit in marks else ()
                 spec = self._settings.unit_spec(name, accepted, unit, number, own_ports)
-                self._state.store_owner(spec.mark)
+                self._state.store_program(spec.mark)
                 self._settings.write_permanent_unit(unit, spec)
 
         self.save_unit_if_paused(name, accepted)
@@ -199,7 +185,7 @@ class AcceptedPrograms:
         if not accepted.replicas:
             [unit] = units.replica_names(self._files.account(name), accepted.version, 1)
             spec = self._settings.unit_spec(name, accepted, unit, 1)
-            self._state.store_owner(spec.mark)
+            self._state.store_program(spec.mark)
             self._settings.save_unit(spec)
 
     def create_data_folder(self, name: str) -> None:

@@ -1,47 +1,19 @@
 """Changes which versions of one application's programs are installed on this machine.
 
-Each replica of a program is a systemd unit, which is in one of three states:
-
-- *On trial*: this deploy has started it for a new version, and a boot would not start it.
-- *Accepted*: a deploy has found its version healthy, and has listed the unit in the program's
-  systemd *target*, so that a boot starts it.
-- *Leftover*: it is neither of these, like the unit of a replaced version.
-
-Each deploy begins by removing the leftovers, so an interrupted deploy needs no other repair.
-
-To *confirm* a version means to store this deploy's number for it. A running program stops
-by itself if the registry shows that a deploy with a higher number has replaced or moved it.
-
-Starts and inspects the units of the new versions that a deploy tries on this machine.
-
-Each replica of a program is a systemd unit. A new version begins as a *trial*: its units run, but a
-boot would not start them. If the deploy finds the version healthy, it is *accepted*, and replaces
-the old version.
+A unit begins on trial, may be accepted, and ends as a leftover. Each deploy begins by removing the
+leftovers, so an interrupted deploy needs no other repair. A target is never a leftover.
 
 The old units normally keep running during a trial. If both versions would use the same data or the
 same port, systemd stops the old units first. Those units are then *displaced*.
 
-Finds and removes the systemd units that an application no longer needs on this machine.
-
-A unit is needed if its version is *accepted*, so that a boot starts it, or if it is on *trial*,
-which means that the current deploy has started it and not yet accepted it. Any other unit is a
-*leftover*, such as a replaced version or the trial of an interrupted deploy.
-
-Each unit's file has a ``Mark``, which names its program and version. A program also has one systemd
-target unit, whose mark describes the accepted version, and which is never a leftover.
-
-The unit of a job stays "active" after its process has succeeded. A job without a schedule is a
-*one-time job*, and only its units have a ``job_key``.
-
-Stops and deletes an application's systemd units, and reports slow stops and kills.
-
-A unit may need minutes to *drain*, which means to finish its work after the stop signal.
+The unit of a job stays "active" after its process has succeeded. Only the units of a one-time job
+have a ``job_key``.
 """
 
 import os
 import threading
 import time
-from collections.abc import Callable, Collection, Generator, Mapping
+from collections.abc import Collection, Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -76,89 +48,6 @@ from waypost._protocol.native.applications import Confirmation, environment_of
 from waypost._protocol.native.programs import KILLED_AT_STOP
 
 _NAMED_FILES_MAX: Final = 10
-"""The number of files that a message names."""
-
-
-class UnitStopper:
-    """Stops units in the background (``begin_stop``), or while the caller waits (``stop``)."""
-
-    def __init__(self, files: UnitFiles, machine: str, root: Path) -> None:
-        self._files = files
-        self._machine = machine
-        self._root = root
-
-        self.draining = dict[str, set[str]]()
-        """The units passed to ``begin_stop``, by program, until the caller sees their end."""
-        self._reported_kills = set[str]()
-        """The versions whose kill has been reported, as in "api 1.2"."""
-
-    def begin_stop(self, names: Collection[str]) -> None:
-        """Let some units drain, while the deploy goes on watching its other programs."""
-        marks = self._files.marks() if names else {}
-        for unit in names:
-            self.draining.setdefault(marks[unit].program, set()).add(unit)
-        systemctl("stop", names, "--no-block")
-
-    def stop(self, names: Collection[str]) -> dict[str, UnitState]:
-        """Stop some units, and return their states. Report a slow stop, or a program's kill."""
-        states = states_of(names)
-        if not all(state.has_ended for state in states.values()):
-            # The command shows no progress during the cleanup after an interruption.
-            subject = ", ".join(self._titles_of(names))
-            with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
-                systemctl("stop", names)
-            states = states_of(names)
-
-        self.report_kills(states)
-        return states
-
-    def delete(self, names: list[str]) -> None:
-        """Stop some units, and then delete their files. The caller must reload systemd."""
-        # Stop first, because a unit without its file would lose the settings that let it drain.
-        failed = [unit for unit, state in self.stop(names).items() if state.has_failed]
-        systemctl("reset-failed", failed, check=False)
-
-        for unit in names:
-            (self._files.directory / unit).unlink()
-            # systemd keeps the time of a timer's last run in this file. If a rollback brought the
-            # timer back, systemd would see missed runs and start the job at once.
-            (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
-
-    def report_kills(self, states: Mapping[str, UnitState]) -> None:
-        """Warn once about each version that had to be killed because its stop timed out."""
-        killed = [unit for unit, state in states.items() if state.has_timed_out]
-        for title in self._titles_of(killed):
-            if title in self._reported_kills:
-                continue
-
-            self._reported_kills.add(title)
-            warn(
-                f"{self._machine}: {title} {KILLED_AT_STOP}. Its unfinished work may be lost. "
-                "Raise drain in its table, or set the stop_signal that it obeys."
-            )
-
-    def _titles_of(self, names: Collection[str]) -> list[str]:
-        """Return the program and version of some units, as in "api 1.2", without duplicates."""
-        marks = self._files.marks() if names else {}
-        return sorted({f"{marks[unit].program} {marks[unit].version}" for unit in names})
-
-
-@contextmanager
-def _reminders(text: str) -> Generator[None]:
-    """Print a text with the elapsed time, at intervals during a block."""
-    has_ended = threading.Event()
-
-    def remind() -> None:
-        elapsed_s = 0.0
-        while not has_ended.wait(PROGRESS_S):
-            elapsed_s += PROGRESS_S
-            warn(f"{text} ({elapsed_s:g} s).")
-
-    threading.Thread(target=remind, daemon=True).start()
-    try:
-        yield
-    finally:
-        has_ended.set()
 
 
 class _Candidate(NamedTuple):
@@ -167,7 +56,6 @@ class _Candidate(NamedTuple):
     described: AcceptedVersion
     """The description that the machine stores if the version is accepted."""
     units: dict[str, UnitSpec]
-    """The new units by name."""
 
 
 class _Acceptance(NamedTuple):
@@ -183,59 +71,237 @@ class _Acceptance(NamedTuple):
     """
 
 
-class TrialUnits:
-    """The trials of one deploy on this machine, of which each program has at most one.
+class Installation:
+    """Moves the units of a release between their states. The machine's files are below ``root``.
 
-    ``prepare`` and ``start_prepared`` begin a trial, and ``status`` is polled while it lasts. For
-    an acceptance, the caller uses ``write_permanent_units`` and then ``end_as_accepted``, after
-    which ``crashes_since_acceptance`` watches the same units. After a failure, it calls
-    ``forget_all``.
+    A deploy calls ``begin`` once. For each program that changes, it calls ``prepare_trial`` and
+    ``start_trials``, polls ``trial_status``, and then calls ``accept``. The old units stop in the
+    background, and the deploy polls ``finish_stop`` until they have ended. After a failure, it
+    calls ``end_trials`` and ``withdraw`` to return to the accepted versions.
     """
 
-    def __init__(
-        self,
-        release: ReleaseFolder,
-        machine: str,
-        root: Path,
-        files: UnitFiles,
-        state: MachineState,
-        settings: ReplicaSettings,
-        volumes: Volumes,
-        stopper: UnitStopper,
-    ) -> None:
+    def __init__(self, release: ReleaseFolder, machine: str, root: Path) -> None:
         self._release = release
+        self._source = release.source
         self._machine = machine
         self._root = root
-        self._files = files
-        self._state = state
-        self._volumes = volumes
-        self._stopper = stopper
-        self._settings = settings
+
+        self.machine_id = machine_id(root)
+        self.state = MachineState(root, release.source)
+        self._files = UnitFiles(root, release.source)
+        self._volumes = Volumes(release, root)
+        self._settings = ReplicaSettings(
+            release, machine, root, self._files, self.state, self._volumes
+        )
+        self.accepted = AcceptedPrograms(
+            release, machine, root, self._files, self.state, self._settings
+        )
+
+        # ``begin`` sets these four.
+        self._deploy = 0
+        """The number of this deploy."""
+        self._record_id = ""
+        self._revision = 0
+        self._leaving_with_data = set[str]()
+        """The accepted programs with data that the release no longer places on this machine."""
 
         self._trials = dict[str, _Candidate]()
         """The trials that are going on, by program."""
-        self._acceptances = dict[str, _Acceptance]()
-        """The trials that have ended with an acceptance, by program."""
-        self._displaced = set[str]()
-        """The old units that have had to stop for a trial."""
         self._prepared = list[str]()
         """The programs whose units are written, but not started."""
         self._needs_reload = False
         """Whether a prepared trial has changed a file that systemd may have read."""
+        self._displaced = set[str]()
+        self._acceptances = dict[str, _Acceptance]()
+        """The trials that have ended with an acceptance, by program."""
+        self._draining = dict[str, set[str]]()
+        """The units that stop in the background, by program. ``finish_stop`` removes them."""
+
+        self._reported_kills = set[str]()
+        """The versions whose kill has been reported, as in "api 1.2"."""
+        self._has_warned_of_ports = False
+
+    # Before the first change
+
+    def check(self) -> None:
+        """Raise an error if a program would take another's name or port, or lose a secret."""
+        survey.check_programs(self._release, self._files)
+        self._volumes.check()
+        reread_values.check(self._release, self._files, self.state)
+
+    def inheritance(self) -> Inheritance:
+        """Return what this machine remembers of the deploys that wrote no record."""
+        return self.state.inheritance() or migration.read_inheritance(self._files, self.state)
+
+    def unused_volumes(self) -> tuple[str, ...]:
+        return self._volumes.unused()
+
+    def unrecorded_runs(self) -> dict[str, dict[str, str]]:
+        """Return the runs of one-time jobs that go on or have succeeded, but are not accepted.
+
+        The result maps each program to its runs, as versions by job key.
+        """
+        marks = {unit: mark for unit, mark in self._leftovers(program=None).items() if mark.job_key}
+
+        runs = dict[str, dict[str, str]]()
+        for unit, state in states_of(marks).items():
+            if not state.has_ended:
+                mark = marks[unit]
+                runs.setdefault(mark.program, {})[mark.job_key] = mark.version
+        return runs
+
+    def local_spec(self, name: str) -> LocalSpec:
+        """Return a program's settings, with the state of its user and its folders here."""
+        has_data_folder = self._files.exists(units.data_folder(self._files.account(name)))
+        spec = local_spec_of(self._release, name, has_data_folder=has_data_folder)
+        return replace(
+            spec,
+            has_user=survey.has_user(self._source, name),
+            missing_volumes=self._volumes.missing(name),
+            changed_file=self._changed_file(name) if spec.is_pinned else "",
+        )
+
+    def _changed_file(self, name: str) -> str:
+        """Return a file in a program's directory that has changed since its acceptance, or ""."""
+        accepted = self._files.accepted().get(name)
+        folder = self._release.path
+        directory = os.path.relpath(self._release.programs[name].directory, folder)
+
+        # Every release changes something in its top folder, which says nothing about a database.
+        if accepted is None or Path(accepted.folder) == folder or directory == os.curdir:
+            return ""
+        return self.state.manifests.changed_below(Path(accepted.folder), folder, directory)
+
+    # The beginning of a deploy
+
+    def begin(self, beginning: Beginning, version_key: str) -> None:
+        """Prepare the machine, undo an interrupted deploy, and confirm the programs that stay.
+
+        ``version_key`` is the secret for the hashes in the names of versions, which is stored for
+        later deploys. It is "" on a machine without an admin's access to the registry.
+        """
+        self._deploy = beginning.deploy
+        self._record_id = beginning.record_id
+        self._revision = beginning.revision
+
+        self.state.create(version_key, self.inheritance())
+        if beginning.is_copy:
+            self._disown()
+        self._update_manifests(beginning)
+        env_files.make_private(self._release.path, environment_of(self._source))
+        self._create_users()
+        self._create_volumes()
+
+        with_data = {name for name, version in self.accepted.versions().items() if version.has_data}
+        self._leaving_with_data = with_data.difference(self._release.programs)
+
+        for name in beginning.kept:
+            self.accepted.rewrite_units(name)
+        self._remove_leftovers(program=None)  # This also makes systemd read the rewritten units.
+        self._protect_ports()
+        self._delete_unused_tokens()
+
+        versions = self.accepted.versions()
+        for name in beginning.staying:
+            self._confirm_accepted(name, versions[name])
+
+    def _disown(self) -> None:
+        """Turn the units of the machine that this one is a copy of into leftovers."""
+        # A confirmation shows the next deploy that this is a copy, so its target goes last.
+        self.state.delete_tokens()
+        confirmed = self.accepted.confirmations()
+        for name in sorted(self.accepted.versions(), key=confirmed.__contains__):
+            self._delete_target(name)
+
+    def _update_manifests(self, beginning: Beginning) -> None:
+        """Store the hashes of the release's files, and delete those that no deploy can need."""
+        self.state.manifests.store(self._release.path, beginning.revision)
+
+        known_folders = *beginning.folders, *self.accepted.folders(), str(self._release.path)
+        unique_folders = dict.fromkeys(Path(folder) for folder in known_folders)
+        self.state.manifests.prune(list(unique_folders))
+
+    def _create_users(self) -> None:
+        for name in self._release.programs:
+            account = self._files.account(name)
+            comment = survey.user_comment(self._source, name)
+            host.ensure_user(account, comment, str(units.cache_folder(account)))
+
+    def _create_volumes(self) -> None:
+        self._volumes.create()
+        if unreadable := self._volumes.unreadable_files():
+            more = len(unreadable) - _NAMED_FILES_MAX
+            names = ", ".join(unreadable[:_NAMED_FILES_MAX]) + (f" and {more} more" * (more > 0))
+            warn(
+                f"{self._machine}: The volumes and temporary paths do not get {names}, which their "
+                "programs cannot read in the release. If a program needs such a file, copy it "
+                "into the volume, or make it readable for a temporary path."
+            )
+        if hidden := self._volumes.hidden_files():
+            warn(
+                f"{self._machine}: A volume hides the release's {hidden[0]}, because only a new "
+                "volume gets the release's files. Copy it into the volume, or move it elsewhere."
+            )
+
+    def _protect_ports(self) -> None:
+        with machine_lock(self._root):
+            neighbors.protect(self._root)
+        self._warn_of_open_ports()
+
+    def _warn_of_open_ports(self) -> None:
+        if not self._has_warned_of_ports and (fault := neighbors.fault(self._root)):
+            self._has_warned_of_ports = True
+            warn(
+                f"{self._machine}: The programs here can reach each other's proxies and bypass "
+                f"mutual TLS, because Waypost's firewall rules are missing. {fault}"
+            )
+
+    def _delete_unused_tokens(self) -> None:
+        """Make the programs without a unit obtain new tokens.
+
+        A failed deploy may have left one under the machine's former name. No accepted version
+        links that name to this machine, so the token would end with the name's placement.
+        """
+        installed = {mark.program for mark in self._files.marks().values()}
+        for name in self._release.programs.keys() - installed:
+            self.state.token_file(name).unlink(missing_ok=True)
+
+    def _confirm_accepted(self, name: str, accepted: AcceptedVersion) -> None:
+        if accepted.has_data:
+            self.accepted.create_data_folder(name)
+        if not accepted.runs_once:
+            self._confirm(name, accepted.version)
+
+    def _confirm(self, name: str, version: str) -> None:
+        confirmation = Confirmation(
+            source=self._source,
+            program=name,
+            machine=self._machine,
+            version=version,
+            deploy=self._deploy,
+            machine_id=self.machine_id,
+            record_id=self._record_id,
+        )
+        self.state.store_confirmation(confirmation)
 
     # Starting a trial
 
-    def prepare(self, name: str, version: str, *, job_key: str, revision: int) -> None:
-        """Write the units of a version. If it is already accepted, write only the added ones.
+    def prepare_trial(self, name: str, version: str, job_key: str) -> None:
+        """Add a new version. ``job_key`` is "" unless the program is a job without a schedule."""
+        if not job_key:  # If this process is killed, a later deploy must be able to stop the trial.
+            self._confirm(name, version)
+        self._add_trial(name, version, job_key)
 
-        Args:
-            name: The program.
-            version: The name of the version.
-            job_key: The key under which a one-time job's success is recorded, or else "".
-            revision: The release folder's revision, which grows when its files change.
-        """
+    def start_trials(self) -> None:
+        """Protect the ports of the prepared trials, and then start them together."""
+        if self._prepared:
+            self._protect_ports()
+            self._start_prepared()
+
+    def _add_trial(self, name: str, version: str, job_key: str) -> None:
+        """Write the units of a version. If it is already accepted, write only the added ones."""
         before = self._files.accepted().get(name)
-        described = self._describe_version(name, version, before, job_key, revision)
+        described = self._describe_version(name, version, before, job_key)
         old_units = [] if before is None else self._files.booted_units(name, before)
 
         displaced = list[str]()
@@ -252,30 +318,9 @@ class TrialUnits:
         self._write_trial_units(name, candidate, old_units=old_units, displaced=displaced)
         self._prepared.append(name)
 
-    @property
-    def are_any_prepared(self) -> bool:
-        return bool(self._prepared)
-
-    def start_prepared(self) -> None:
-        """Start all prepared trials with one request to systemd."""
-        names = list[str]()
-        for name in self._prepared:
-            candidate = self._trials[name]
-            if not candidate.described.is_scheduled:  # A scheduled job waits for its timer.
-                names += candidate.units
-        self._prepared.clear()
-
-        # A reload is slow, and systemd reads a new unit's file by itself when it is first used. It
-        # can miss a file that has appeared while it was listing the directory.
-        if self._needs_reload or not all(state.exists for state in states_of(names).values()):
-            reload_units()
-            self._needs_reload = False
-        systemctl("start", names, "--no-block")
-
     def _describe_version(
-        self, name: str, version: str, before: AcceptedVersion | None, job_key: str, revision: int
+        self, name: str, version: str, before: AcceptedVersion | None, job_key: str
     ) -> AcceptedVersion:
-        """Return the description that the machine stores if the version is accepted."""
         replicas = self._release.programs[name].replicas
         spec = self._release.specs[name]
         if before is not None and _only_scales(before, version):
@@ -303,7 +348,7 @@ class TrialUnits:
             has_data=spec.has_data,
             is_scheduled=spec.is_scheduled,
             prerequisites=spec.prerequisites,
-            revision=revision,
+            revision=self._revision,
             build=exact_version(),
             job_key=job_key,
             machine=self._machine,
@@ -345,23 +390,49 @@ class TrialUnits:
                 spec = self._settings.unit_spec(name, described, unit, number)
                 candidate.units[unit] = spec
                 text = units.service_text(spec, is_trial=True, rivals=displaced)
-                self._state.store_owner(spec.mark)
+                self.state.store_program(spec.mark)
                 file = self._files.directory / unit
                 self._needs_reload |= file.exists()
                 host.write_file(file, text)
 
+    def _start_prepared(self) -> None:
+        """Start all prepared trials with one request to systemd."""
+        names = list[str]()
+        for name in self._prepared:
+            candidate = self._trials[name]
+            if not candidate.described.is_scheduled:  # A scheduled job waits for its timer.
+                names += candidate.units
+        self._prepared.clear()
+
+        # A reload is slow, and systemd reads a new unit's file by itself when it is first used. It
+        # can miss a file that has appeared while it was listing the directory.
+        if self._needs_reload or not all(state.exists for state in states_of(names).values()):
+            reload_units()
+            self._needs_reload = False
+        systemctl("start", names, "--no-block")
+
     # Watching a trial
 
-    def status(self, name: str) -> Trial:
+    def trial_status(self, name: str) -> Trial:
         """Return the state of a program's new units, and warn about old ones that were killed."""
         return self._statuses_of([name])[name]
 
-    def statuses(self) -> dict[str, Trial]:
-        """Return the ``status`` of each trial that has started, with one request to systemd."""
+    def trial_statuses(self) -> dict[str, Trial]:
+        """Return the status of each trial that has started, with one request to systemd."""
         return self._statuses_of([name for name in self._trials if name not in self._prepared])
 
+    def last_output(self, name: str) -> list[str]:
+        """Return the log of a new replica, preferably of one that has ended."""
+        states = states_of(self._trials[name].units)
+        if not states:
+            return []
+
+        inactive = [unit for unit, state in states.items() if not state.is_active]
+        unit = inactive[0] if inactive else next(iter(states))
+        return excerpt_of(host.journal_lines(unit, SEARCHED_LINES))
+
     def _statuses_of(self, names: Collection[str]) -> dict[str, Trial]:
-        self._stopper.report_kills(states_of(self.displaced_units()))
+        self._report_kills(states_of(self._displaced_units()))
 
         states = states_of(unit for name in names for unit in self._trials[name].units)
         return {name: self._status_from(name, states) for name in names}
@@ -380,47 +451,47 @@ class TrialUnits:
             return Trial("done" if are_active else "running")
         return Trial("running" if are_active else "waiting")
 
-    def last_output(self, name: str) -> list[str]:
-        """Return the log of a new replica, preferably of one that has ended."""
-        states = states_of(self._trials[name].units)
-        if not states:
-            return []
-
-        inactive = [unit for unit, state in states.items() if not state.is_active]
-        unit = inactive[0] if inactive else next(iter(states))
-        return excerpt_of(host.journal_lines(unit, SEARCHED_LINES))
-
-    def displaced_units(self) -> set[str]:
+    def _displaced_units(self) -> set[str]:
         """Return the displaced units that have not been deleted."""
         return {unit for unit in self._displaced if (self._files.directory / unit).exists()}
 
-    def unit_names(self) -> list[str]:
-        """Return the units of all trials that are going on."""
-        names = list[str]()
-        for candidate in self._trials.values():
-            names += candidate.units
-        return names
+    # Accepting a trial
 
-    # Ending a trial
+    def accept(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
+        """Make some trials permanent, and begin to stop the other units of their programs."""
+        versions = {name: self._write_permanent_units(name) for name in names}
+        for name, version in versions.items():
+            self.accepted.save_unit_if_paused(name, version)
 
-    def write_permanent_units(self, name: str) -> AcceptedVersion:
+        # The user has just copied the folder here. The next boot needs it, so write it to disk.
+        host.run("sync", "--file-system", *sorted({each.folder for each in versions.values()}))
+        for name, version in versions.items():
+            self._confirm_accepted(name, version)
+
+        self._files.enable([self._files.target(name) for name in names])
+        for name, version in versions.items():
+            self.accepted.write_target(name, version)
+        self._end_as_accepted(names)
+
+        reload_units()
+        replaced = [unit for name in names for unit in self._prepare_removal(name)]
+        self._begin_stop(replaced)
+        self.accepted.start(names)
+        return versions
+
+    def _write_permanent_units(self, name: str) -> AcceptedVersion:
         """Give a trial's unit files their final form, and return the version's description."""
         candidate = self._trials[name]
         for unit, spec in candidate.units.items():
             self._settings.write_permanent_unit(unit, spec)
         return candidate.described
 
-    def end_as_accepted(self, names: Collection[str]) -> None:
+    def _end_as_accepted(self, names: Collection[str]) -> None:
         """End some programs' trials, and remember their units for ``crashes_since_acceptance``."""
         # A replica may have crashed since the deploy last looked at the trial.
         for name, trial in self._statuses_of(names).items():
             unit_names = list(self._trials.pop(name).units)
             self._acceptances[name] = _Acceptance(unit_names, time.time(), trial.why)
-
-    def forget_all(self) -> None:
-        """End all trials without an acceptance. The caller must then remove their units."""
-        self._trials.clear()
-        self._prepared.clear()
 
     def crashes_since_acceptance(self, names: Collection[str]) -> dict[str, str]:
         """Describe the crash of each of some programs that this deploy has started and accepted.
@@ -430,45 +501,100 @@ class TrialUnits:
         states = states_of(unit for name in names for unit in self._acceptances[name].units)
         return {name: _crash_since(self._acceptances[name], states) for name in names}
 
+    # Stopping and removing a program
 
-def _crash_since(acceptance: _Acceptance, states: Mapping[str, UnitState]) -> str:
-    for unit in acceptance.units:
-        if not states[unit].is_active:
-            return states[unit].ending
-        if states[unit].restarts:
-            # systemd has restarted the replica, so only the journal still shows the cause. It has
-            # no entry about an exit with code 0.
-            return host.logged_ending(unit, acceptance.time_s) or "has exited"
-    return acceptance.earlier_crash
+    def suspend(self, name: str) -> None:
+        """Begin to stop a program that moves to another machine. Its units stay accepted."""
+        self._begin_stop(self._files.booted_units(name, self.accepted.versions()[name]))
 
+    def resume(self, names: Collection[str]) -> None:
+        """Confirm and start accepted programs that this deploy or an earlier one has stopped."""
+        for name in names:
+            self._confirm_accepted(name, self.accepted.versions()[name])
+        self.accepted.start(names)
 
-def _only_scales(before: AcceptedVersion | None, version: str) -> bool:
-    """Return True if a version is already accepted, so that a deploy only changes its replicas."""
-    return before is not None and before.version == version and not before.runs_once
+    def remove(self, name: str) -> None:
+        """Begin to remove a program, but neither its data nor the user that owns the data."""
+        self._delete_target(name)
+        self.state.token_file(name).unlink(missing_ok=True)
+        self._begin_stop(self._prepare_removal(name))
 
+    def finish_stop(self, name: str) -> list[str]:
+        """Return the versions of a program that are still stopping. If none is, clean up."""
+        states = states_of(sorted(self._draining.get(name, ())))
+        stopping = [unit for unit, state in states.items() if state.is_stopping]
+        if stopping:
+            marks = self._files.marks()
+            return [marks[unit].version for unit in stopping]
 
-class Leftovers:
-    """The leftovers of one application. A ``program`` of None stands for all its programs."""
+        # Somebody may have started a suspended unit again by hand, so make sure that it is stopped.
+        leftovers = self._leftovers(name)
+        suspended = sorted(unit for unit in states if unit not in leftovers)
+        self._stop(suspended)
 
-    def __init__(
-        self,
-        files: UnitFiles,
-        stopper: UnitStopper,
-        state: MachineState,
-        volumes: Volumes,
-        trial_units: Callable[[], list[str]],
-    ) -> None:
-        """Initialize the object. ``trial_units`` returns the units that are on trial now."""
-        self._files = files
-        self._stopper = stopper
-        self._state = state
-        self._volumes = volumes
-        self._trial_units = trial_units
+        self._draining.pop(name, None)
+        self._remove_leftovers(name)  # Its ports stay protected until the next start or cleanup.
+        return []
 
-    def find(self, program: str | None) -> dict[str, Mark]:
+    def _delete_target(self, name: str) -> None:
+        target = self._files.target(name)
+        systemctl("stop", [target])  # This does not wait for its units.
+        for file in self._files.directory / target, self._files.boot_link(target):
+            file.unlink(missing_ok=True)
+
+    # The end of a deploy
+
+    def end_trials(self) -> list[str]:
+        """Begin to stop all trials, and return the programs that need ``finish_stop``."""
+        self._forget_trials()
+
+        # Jobs are skipped, because a deploy never interrupts a job's run. ``withdraw`` later
+        # removes those of their units that are no longer needed.
+        leftovers = self._leftovers(program=None)
+        jobs = {mark.program for mark in leftovers.values() if mark.runs_to_end}
+        units_to_stop = [unit for unit, mark in leftovers.items() if mark.program not in jobs]
+        self._begin_stop(units_to_stop)
+        return sorted(name for name in self._draining if name not in jobs)
+
+    def withdraw(self) -> None:
+        """Remove all trials, and start the accepted versions again."""
+        self._forget_trials()
+        self._remove_leftovers(program=None)
+        self._protect_ports()
+
+        # A program that leaves with its data is not started. The user may have stopped it in order
+        # to copy that data to its new machine.
+        names = self.accepted.versions().keys() - self._leaving_with_data
+        self.accepted.start(self.accepted.undamaged_versions(names))
+
+        # The old units that had to stop for a trial run again, even if their folder has changed.
+        systemctl("start", sorted(self._displaced_units()), check=False)
+
+    def remove_remains(self) -> None:
+        """Delete the last units, saved files and tokens, once all programs have been removed."""
+        self._delete_units(list(self._leftovers(program=None)))
+        reload_units()
+        self._protect_ports()
+        self.state.keep_only(())
+        self.state.delete_tokens()
+
+        # An acceptance that was interrupted may have enabled a target that it never wrote.
+        for file in self.state.directory.glob("*.owner"):
+            link = self._files.boot_link(self._files.target(file.stem))
+            if not (self._files.directory / link.name).exists():
+                link.unlink(missing_ok=True)
+
+    def _forget_trials(self) -> None:
+        """End all trials without an acceptance. The caller must then remove their units."""
+        self._trials.clear()
+        self._prepared.clear()
+
+    # Leftovers. A ``program`` of None stands for all programs of the application.
+
+    def _leftovers(self, program: str | None) -> dict[str, Mark]:
         """Return the marks of the leftovers, by the names of their units."""
         marks = self._files.marks()
-        needed = self._trial_units()
+        needed = [unit for candidate in self._trials.values() for unit in candidate.units]
         for mark in marks.values():
             if mark.accepted:
                 needed += self._files.booted_units(mark.program, mark.accepted)
@@ -482,21 +608,7 @@ class Leftovers:
                 leftovers[unit] = mark
         return leftovers
 
-    def unrecorded_runs(self) -> dict[str, dict[str, str]]:
-        """Return the runs of one-time jobs that go on or have succeeded, but are not accepted.
-
-        The result maps each program to its runs, as versions by job key.
-        """
-        marks = {unit: mark for unit, mark in self.find(program=None).items() if mark.job_key}
-
-        runs = dict[str, dict[str, str]]()
-        for unit, state in states_of(marks).items():
-            if not state.has_ended:
-                mark = marks[unit]
-                runs.setdefault(mark.program, {})[mark.job_key] = mark.version
-        return runs
-
-    def remove(self, program: str | None) -> None:
+    def _remove_leftovers(self, program: str | None) -> None:
         """Stop and delete the leftovers, with their saved files and temporary folders.
 
         Only the cleanup of all programs, with which each deploy begins and ends, reloads systemd.
@@ -506,16 +618,16 @@ class Leftovers:
         if is_full_cleanup:  # An interruption may have come between a write and its reload.
             reload_units()
 
-        names = self.prepare_removal(program)
-        self._stopper.delete(names)
+        names = self._prepare_removal(program)
+        self._delete_units(names)
         if names and is_full_cleanup:
             reload_units()
 
         marks = self._files.marks()
-        self._state.keep_only((mark.program, mark.version) for mark in marks.values())
+        self.state.keep_only((mark.program, mark.version) for mark in marks.values())
         self._volumes.keep_temporary_of(marks)
 
-    def prepare_removal(self, program: str | None) -> list[str]:
+    def _prepare_removal(self, program: str | None) -> list[str]:
         """Stop the timers among the leftovers, and return the leftovers that may be deleted.
 
         A job's run that still goes on is never among them. If ``program`` is None, the cleanup
@@ -523,7 +635,7 @@ class Leftovers:
         each run that has succeeded without being accepted, because the unit is the only evidence
         of that success.
         """
-        leftovers = self.find(program)
+        leftovers = self._leftovers(program)
         systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
 
         is_full_cleanup = program is None
@@ -543,6 +655,92 @@ class Leftovers:
         accepted = self._files.accepted().get(mark.program)
         return accepted is None or mark.version != accepted.version
 
+    # Stopping units, which may need minutes to drain
+
+    def _begin_stop(self, names: Collection[str]) -> None:
+        """Let some units drain, while the deploy goes on watching its other programs."""
+        marks = self._files.marks() if names else {}
+        for unit in names:
+            self._draining.setdefault(marks[unit].program, set()).add(unit)
+        systemctl("stop", names, "--no-block")
+
+    def _stop(self, names: Collection[str]) -> dict[str, UnitState]:
+        """Stop some units, and return their states. Report a slow stop, or a program's kill."""
+        states = states_of(names)
+        if not all(state.has_ended for state in states.values()):
+            # The command shows no progress during the cleanup after an interruption.
+            subject = ", ".join(self._titles_of(names))
+            with _reminders(f"{self._machine}: Waiting for {subject} to stop"):
+                systemctl("stop", names)
+            states = states_of(names)
+
+        self._report_kills(states)
+        return states
+
+    def _delete_units(self, names: list[str]) -> None:
+        """Stop some units, and then delete their files. The caller must reload systemd."""
+        # Stop first, because a unit without its file would lose the settings that let it drain.
+        failed = [unit for unit, state in self._stop(names).items() if state.has_failed]
+        systemctl("reset-failed", failed, check=False)
+
+        for unit in names:
+            (self._files.directory / unit).unlink()
+            # systemd keeps the time of a timer's last run in this file. If a rollback brought the
+            # timer back, systemd would see missed runs and start the job at once.
+            (self._root / f"var/lib/systemd/timers/stamp-{unit}").unlink(missing_ok=True)
+
+    def _report_kills(self, states: Mapping[str, UnitState]) -> None:
+        """Warn once about each version that had to be killed because its stop timed out."""
+        killed = [unit for unit, state in states.items() if state.has_timed_out]
+        for title in self._titles_of(killed):
+            if title in self._reported_kills:
+                continue
+
+            self._reported_kills.add(title)
+            warn(
+                f"{self._machine}: {title} {KILLED_AT_STOP}. Its unfinished work may be lost. "
+                "Raise drain in its table, or set the stop_signal that it obeys."
+            )
+
+    def _titles_of(self, names: Collection[str]) -> list[str]:
+        """Return the program and version of some units, as in "api 1.2", without duplicates."""
+        marks = self._files.marks() if names else {}
+        return sorted({f"{marks[unit].program} {marks[unit].version}" for unit in names})
+
+
+@contextmanager
+def _reminders(text: str) -> Generator[None]:
+    """Print a text with the elapsed time, at intervals during a block."""
+    has_ended = threading.Event()
+
+    def remind() -> None:
+        elapsed_s = 0.0
+        while not has_ended.wait(PROGRESS_S):
+            elapsed_s += PROGRESS_S
+            warn(f"{text} ({elapsed_s:g} s).")
+
+    threading.Thread(target=remind, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+
+
+def _crash_since(acceptance: _Acceptance, states: Mapping[str, UnitState]) -> str:
+    for unit in acceptance.units:
+        if not states[unit].is_active:
+            return states[unit].ending
+        if states[unit].restarts:
+            # systemd has restarted the replica, so only the journal still shows the cause. It has
+            # no entry about an exit with code 0.
+            return host.logged_ending(unit, acceptance.time_s) or "has exited"
+    return acceptance.earlier_crash
+
+
+def _only_scales(before: AcceptedVersion | None, version: str) -> bool:
+    """Return True if a version is already accepted, so that a deploy only changes its replicas."""
+    return before is not None and before.version == version and not before.runs_once
+
 
 def _stem(unit: str) -> str:
     """Return the part of a unit's name that a timer shares with its service."""
@@ -557,318 +755,3 @@ def _is_ongoing_run(mark: Mark, state: UnitState) -> bool:
     is_running = state.is_activating
     is_running_or_queued = state.is_starting
     return is_running_or_queued if is_one_time else is_running
-
-
-class Installation:
-    """Moves the units of a release between their states. The machine's files are below ``root``.
-
-    A deploy calls ``begin`` once. For each program that changes, it calls ``prepare_trial``,
-    ``start_trials`` and then ``accept``. The old units then stop in the background, and the deploy
-    polls ``finish_stop`` until they have ended. After a failure, it calls ``end_trials`` and
-    ``withdraw`` to return to the accepted versions.
-
-    Attributes:
-        files: The application's unit files.
-        state: The application's other files on this machine.
-        accepted: Describes and starts the accepted versions.
-        trials: Starts and inspects the units on trial.
-        leftovers: Finds and removes the leftovers.
-    """
-
-    def __init__(self, release: ReleaseFolder, machine: str, root: Path) -> None:
-        self._release = release
-        self._source = release.source
-        self._machine = machine
-        self._root = root
-        self.machine_id = machine_id(root)
-
-        self.files = UnitFiles(root, release.source)
-        self.state = MachineState(root, release.source)
-        self._volumes = Volumes(release, root)
-        self._stopper = UnitStopper(self.files, machine, root)
-
-        settings = ReplicaSettings(release, machine, root, self.files, self.state, self._volumes)
-        self.accepted = AcceptedPrograms(release, machine, root, self.files, self.state, settings)
-        self.trials = TrialUnits(
-            release, machine, root, self.files, self.state, settings, self._volumes, self._stopper
-        )
-        self.leftovers = Leftovers(
-            self.files, self._stopper, self.state, self._volumes, self.trials.unit_names
-        )
-
-        self._has_warned_of_ports = False
-
-        # ``begin`` sets the remaining attributes.
-        self._deploy = 0
-        """The number of this deploy."""
-        self._record_id = ""
-        self._revision = 0
-        """The revision of the release folder, which grows when its files change."""
-        self._leaving_with_data = set[str]()
-        """The accepted programs with data that the release no longer places on this machine."""
-
-    # Before the first change
-
-    def check(self) -> None:
-        """Raise an error if a program would take another's name or port, or lose a secret."""
-        survey.check_programs(self._release, self.files)
-        self._volumes.check()
-        reread_values.check(self._release, self.files, self.state)
-
-    def inheritance(self) -> Inheritance:
-        """Return what this machine remembers of the deploys that wrote no record."""
-        return self.state.inheritance() or migration.read_inheritance(self.files, self.state)
-
-    def unused_volumes(self) -> tuple[str, ...]:
-        return self._volumes.unused()
-
-    def local_spec(self, name: str) -> LocalSpec:
-        """Return a program's settings, with the state of its user and its folders here."""
-        has_data_folder = self.files.exists(units.data_folder(self.files.account(name)))
-        spec = local_spec_of(self._release, name, has_data_folder=has_data_folder)
-        return replace(
-            spec,
-            has_user=survey.has_user(self._source, name),
-            missing_volumes=self._volumes.missing(name),
-            changed_file=self._changed_file(name) if spec.is_pinned else "",
-        )
-
-    def _changed_file(self, name: str) -> str:
-        """Return a file in a program's directory that has changed since its acceptance, or ""."""
-        accepted = self.files.accepted().get(name)
-        folder = self._release.path
-        directory = os.path.relpath(self._release.programs[name].directory, folder)
-
-        # Every release changes something in its top folder, which says nothing about a database.
-        if accepted is None or Path(accepted.folder) == folder or directory == os.curdir:
-            return ""
-        return self.state.manifests.changed_below(Path(accepted.folder), folder, directory)
-
-    # The beginning of a deploy
-
-    def begin(self, beginning: Beginning, version_key: str) -> None:
-        """Prepare the machine, undo an interrupted deploy, and confirm the programs that stay.
-
-        ``version_key`` is the secret for the hashes in the names of versions, which is stored for
-        later deploys. It is "" on a machine without an admin's access to the registry.
-        """
-        self._deploy = beginning.deploy
-        self._record_id = beginning.record_id
-        self._revision = beginning.revision
-
-        self.state.create(version_key, self.inheritance())
-        if beginning.is_copy:
-            self._disown()
-        self._update_manifests(beginning)
-        env_files.make_private(self._release.path, environment_of(self._source))
-        self._create_users()
-        self._create_volumes()
-
-        with_data = {name for name, version in self.accepted.versions().items() if version.has_data}
-        self._leaving_with_data = with_data.difference(self._release.programs)
-
-        for name in beginning.kept:
-            self.accepted.rewrite_units(name)
-        self.leftovers.remove(program=None)  # This also makes systemd read the rewritten units.
-        self._protect_ports()
-        self._delete_unused_tokens()
-
-        versions = self.accepted.versions()
-        for name in beginning.staying:
-            self._confirm_accepted(name, versions[name])
-
-    def _protect_ports(self) -> None:
-        with machine_lock(self._root):
-            neighbors.protect(self._root)
-        self._warn_of_open_ports()
-
-    def _warn_of_open_ports(self) -> None:
-        if not self._has_warned_of_ports and (fault := neighbors.fault(self._root)):
-            self._has_warned_of_ports = True
-            warn(
-                f"{self._machine}: The programs here can reach each other's proxies and bypass "
-                f"mutual TLS, because Waypost's firewall rules are missing. {fault}"
-            )
-
-    def _disown(self) -> None:
-        """Turn the units of the machine that this one is a copy of into leftovers."""
-        # A confirmation shows the next deploy that this is a copy, so its target goes last.
-        self.state.delete_tokens()
-        confirmed = self.accepted.confirmations()
-        for name in sorted(self.accepted.versions(), key=confirmed.__contains__):
-            self._delete_target(name)
-
-    def _delete_unused_tokens(self) -> None:
-        """Make the programs without a unit obtain new tokens.
-
-        A failed deploy may have left one under the machine's former name. No accepted version
-        links that name to this machine, so the token would end with the name's placement.
-        """
-        installed = {mark.program for mark in self.files.marks().values()}
-        for name in self._release.programs.keys() - installed:
-            self.state.token_file(name).unlink(missing_ok=True)
-
-    def _confirm(self, name: str, version: str) -> None:
-        confirmation = Confirmation(
-            source=self._source,
-            program=name,
-            machine=self._machine,
-            version=version,
-            deploy=self._deploy,
-            machine_id=self.machine_id,
-            record_id=self._record_id,
-        )
-        self.state.store_confirmation(confirmation)
-
-    def _confirm_accepted(self, name: str, accepted: AcceptedVersion) -> None:
-        if accepted.has_data:
-            self.accepted.create_data_folder(name)
-        if not accepted.runs_once:
-            self._confirm(name, accepted.version)
-
-    def _update_manifests(self, beginning: Beginning) -> None:
-        """Store the hashes of the release's files, and delete those that no deploy can need."""
-        self.state.manifests.store(self._release.path, beginning.revision)
-
-        known_folders = *beginning.folders, *self.accepted.folders(), str(self._release.path)
-        unique_folders = dict.fromkeys(Path(folder) for folder in known_folders)
-        self.state.manifests.prune(list(unique_folders))
-
-    def _create_users(self) -> None:
-        for name in self._release.programs:
-            account = self.files.account(name)
-            comment = survey.user_comment(self._source, name)
-            host.ensure_user(account, comment, str(units.cache_folder(account)))
-
-    def _create_volumes(self) -> None:
-        self._volumes.create()
-        if unreadable := self._volumes.unreadable_files():
-            more = len(unreadable) - _NAMED_FILES_MAX
-            names = ", ".join(unreadable[:_NAMED_FILES_MAX]) + (f" and {more} more" * (more > 0))
-            warn(
-                f"{self._machine}: The volumes and temporary paths do not get {names}, which their "
-                "programs cannot read in the release. If a program needs such a file, copy it "
-                "into the volume, or make it readable for a temporary path."
-            )
-        if hidden := self._volumes.hidden_files():
-            warn(
-                f"{self._machine}: A volume hides the release's {hidden[0]}, because only a new "
-                "volume gets the release's files. Copy it into the volume, or move it elsewhere."
-            )
-
-    # Changing one program
-
-    def prepare_trial(self, name: str, version: str, job_key: str) -> None:
-        """Add a new version. ``job_key`` is "" unless the program is a job without a schedule."""
-        if not job_key:  # If this process is killed, a later deploy must be able to stop the trial.
-            self._confirm(name, version)
-        self.trials.prepare(name, version, job_key=job_key, revision=self._revision)
-
-    def start_trials(self) -> None:
-        """Protect the ports of the prepared trials, and then start them together."""
-        if self.trials.are_any_prepared:
-            self._protect_ports()
-            self.trials.start_prepared()
-
-    def accept(self, names: Collection[str]) -> dict[str, AcceptedVersion]:
-        """Make some trials permanent, and begin to stop the other units of their programs."""
-        versions = {name: self.trials.write_permanent_units(name) for name in names}
-        for name, version in versions.items():
-            self.accepted.save_unit_if_paused(name, version)
-
-        # The user has just copied the folder here. The next boot needs it, so write it to disk.
-        host.run("sync", "--file-system", *sorted({each.folder for each in versions.values()}))
-        for name, version in versions.items():
-            self._confirm_accepted(name, version)
-
-        self.files.enable([self.files.target(name) for name in names])
-        for name, version in versions.items():
-            self.accepted.write_target(name, version)
-        self.trials.end_as_accepted(names)
-
-        reload_units()
-        replaced = [unit for name in names for unit in self.leftovers.prepare_removal(name)]
-        self._stopper.begin_stop(replaced)
-        self.accepted.start(names)
-        return versions
-
-    def suspend(self, name: str) -> None:
-        """Begin to stop a program that moves to another machine. Its units stay accepted."""
-        self._stopper.begin_stop(self.files.booted_units(name, self.accepted.versions()[name]))
-
-    def resume(self, names: Collection[str]) -> None:
-        """Confirm and start accepted programs that this deploy or an earlier one has stopped."""
-        for name in names:
-            self._confirm_accepted(name, self.accepted.versions()[name])
-        self.accepted.start(names)
-
-    def remove(self, name: str) -> None:
-        """Begin to remove a program, but neither its data nor the user that owns the data."""
-        self._delete_target(name)
-        self.state.token_file(name).unlink(missing_ok=True)
-        self._stopper.begin_stop(self.leftovers.prepare_removal(name))
-
-    def _delete_target(self, name: str) -> None:
-        target = self.files.target(name)
-        systemctl("stop", [target])  # This does not wait for its units.
-        for file in self.files.directory / target, self.files.boot_link(target):
-            file.unlink(missing_ok=True)
-
-    def finish_stop(self, name: str) -> list[str]:
-        """Return the versions of a program that are still stopping. If none is, clean up."""
-        states = states_of(sorted(self._stopper.draining.get(name, ())))
-        stopping = [unit for unit, state in states.items() if state.is_stopping]
-        if stopping:
-            marks = self.files.marks()
-            return [marks[unit].version for unit in stopping]
-
-        # Somebody may have started a suspended unit again by hand, so make sure that it is stopped.
-        leftovers = self.leftovers.find(name)
-        suspended = sorted(unit for unit in states if unit not in leftovers)
-        self._stopper.stop(suspended)
-
-        self._stopper.draining.pop(name, None)
-        self.leftovers.remove(name)  # Its ports stay protected until the next start or cleanup.
-        return []
-
-    # The end of a deploy
-
-    def end_trials(self) -> list[str]:
-        """Begin to stop all trials, and return the programs that need ``finish_stop``."""
-        self.trials.forget_all()
-
-        # Jobs are skipped, because a deploy never interrupts a job's run. ``withdraw`` later
-        # removes those of their units that are no longer needed.
-        leftovers = self.leftovers.find(program=None)
-        jobs = {mark.program for mark in leftovers.values() if mark.runs_to_end}
-        units_to_stop = [unit for unit, mark in leftovers.items() if mark.program not in jobs]
-        self._stopper.begin_stop(units_to_stop)
-        return sorted(name for name in self._stopper.draining if name not in jobs)
-
-    def withdraw(self) -> None:
-        """Remove all trials, and start the accepted versions again."""
-        self.trials.forget_all()
-        self.leftovers.remove(program=None)
-        self._protect_ports()
-
-        # A program that leaves with its data is not started. The user may have stopped it in order
-        # to copy that data to its new machine.
-        names = self.accepted.versions().keys() - self._leaving_with_data
-        self.accepted.start(self.accepted.undamaged_versions(names))
-
-        # The old units that had to stop for a trial run again, even if their folder has changed.
-        systemctl("start", sorted(self.trials.displaced_units()), check=False)
-
-    def remove_remains(self) -> None:
-        """Delete the last units, saved files and tokens, once all programs have been removed."""
-        self._stopper.delete(list(self.leftovers.find(program=None)))
-        reload_units()
-        self._protect_ports()
-        self.state.keep_only(())
-        self.state.delete_tokens()
-
-        # An acceptance that was interrupted may have enabled a target that it never wrote.
-        for owner in self.state.directory.glob("*.owner"):
-            link = self.files.boot_link(self.files.target(owner.stem))
-            if not (self.files.directory / link.name).exists():
-                link.unlink(missing_ok=True)

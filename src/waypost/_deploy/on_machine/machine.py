@@ -1,14 +1,15 @@
 """The operations that ``waypost deploy`` can request from a machine, where they run as root.
 
-A new version of a program first runs as a *trial*. If the deploy finds it healthy, the version is
-*accepted*, so that a boot starts it. The *record* is the registry's account of the application's
-deploys. A deploy sends its requests in this order:
+A deploy sends its requests in this order:
 
 1. ``open_release``, ``lock`` and ``survey``, which change no program.
 2. ``begin``.
 3. For each program: ``prepare``, ``start``, ``trials`` until the result is known, ``accept``,
    and ``finish_stop`` until the old version has stopped.
 4. After a failure: ``end_trials``, ``finish_stop`` and ``withdraw``.
+
+The methods that only forward are documented where they lead. They give each request the types that
+``requests`` decodes.
 
 A machine that runs a registry node has an admin's access to the registry. Any other machine uses
 the token in ``TOKEN_FILE``, which normally only lets it obtain the tokens of its own programs.
@@ -35,7 +36,7 @@ from waypost._deploy.messages import (
     Trial,
     Verdict,
 )
-from waypost._deploy.on_machine import accepted_programs, migration
+from waypost._deploy.on_machine import migration
 from waypost._deploy.on_machine.installation import Installation
 from waypost._deploy.on_machine.locks import ApplicationLock
 from waypost._deploy.on_machine.registry_client import DeployRegistry
@@ -133,7 +134,7 @@ class Machine:
             accepted=installation.accepted.versions(),
             confirmations=installation.accepted.confirmations(),
             damaged=installation.accepted.damaged(),
-            unrecorded_runs=installation.leftovers.unrecorded_runs(),
+            unrecorded_runs=installation.unrecorded_runs(),
             token_holder=access.token_holder,
             namespace=release.namespace,
             machine_id=installation.machine_id,
@@ -199,27 +200,21 @@ class Machine:
     # Trying a new version
 
     def prepare(self, name: str, version: str, job_key: str) -> None:
-        """Prepare a trial. ``job_key`` is "" unless the program is a job without a schedule."""
         self._installation.prepare_trial(name, version, job_key)
 
     def start(self) -> None:
-        """Start all trials that are prepared, if there are any."""
         self._installation.start_trials()
 
     def trial(self, name: str) -> Trial:
-        """Return the state of a program's replicas on trial."""
-        return self._installation.trials.status(name)
+        return self._installation.trial_status(name)
 
     def trials(self) -> dict[str, Trial]:
-        """Return the state of each program whose trial has started."""
-        return self._installation.trials.statuses()
+        return self._installation.trial_statuses()
 
     def last_output(self, name: str) -> list[str]:
-        """Return the last lines that a replica on trial has logged."""
-        return self._installation.trials.last_output(name)
+        return self._installation.last_output(name)
 
     def accept(self, names: list[str]) -> dict[str, AcceptedVersion]:
-        """Make some trials permanent, and begin to stop the old versions."""
         return self._installation.accept(names)
 
     # Inspecting the accepted versions
@@ -228,20 +223,16 @@ class Machine:
         return self._installation.accepted.versions()
 
     def fault(self, name: str) -> str:
-        """Return what is wrong with a program's replicas, such as "keeps restarting", or ""."""
-        return accepted_programs.fault(self._installation.files, name)
+        return self._installation.accepted.fault(name)
 
     def is_starting(self, name: str) -> bool:
-        """Return True if a replica has only just started, and has not crashed since."""
-        return accepted_programs.is_starting(self._installation.files, name)
+        return self._installation.accepted.is_starting(name)
 
     def crashes(self, names: list[str]) -> dict[str, str]:
-        """Return how each program has crashed since this deploy has accepted it, or ""."""
-        return self._installation.trials.crashes_since_acceptance(names)
+        return self._installation.crashes_since_acceptance(names)
 
     def ongoing_runs(self, name: str) -> list[OngoingRun]:
-        """Return the running processes of a job, in any version."""
-        return accepted_programs.ongoing_runs(self._installation.files, name)
+        return self._installation.accepted.ongoing_runs(name)
 
     def folders(self) -> list[str]:
         """Return the release folders that are still in use, so that the user must keep them."""
@@ -251,29 +242,23 @@ class Machine:
     # Stopping and removing programs
 
     def suspend(self, name: str) -> None:
-        """Begin to stop a program that moves to another machine, but keep it installed."""
         self._installation.suspend(name)
 
     def resume(self, names: list[str]) -> None:
-        """Start accepted programs again that this deploy or an earlier one has stopped."""
         self._installation.resume(names)
 
     def remove(self, name: str) -> None:
-        """Begin to stop and uninstall a program. Its data stays."""
         self._installation.remove(name)
 
     def finish_stop(self, name: str) -> list[str]:
-        """Return the versions of a program that are still stopping. If none is, clean up."""
         return self._installation.finish_stop(name)
 
     def remove_remains(self) -> None:
-        """Delete the last units and tokens, at the end of the whole application's removal."""
         self._installation.remove_remains()
 
     # Undoing a failed deploy
 
     def end_trials(self) -> list[str]:
-        """Begin to stop all trials, and return the programs that need ``finish_stop``."""
         return self._installation.end_trials() if self._has_begun else []
 
     def withdraw(self) -> None:
@@ -288,7 +273,6 @@ class Machine:
     # Events of the connection
 
     def note_heartbeat(self) -> None:
-        """Tell the lock that the user's command is still running."""
         if self._lock is not None:
             self._lock.note_heartbeat()
 
@@ -314,55 +298,42 @@ class Machine:
     def write_record(
         self, record: ApplicationRecord, after: int, departures: list[Departure]
     ) -> None:
-        """Store the record, unless another deploy has begun since the one numbered ``after``."""
         asyncio.run(self._registry.write_record(record, after, departures))
 
     def check_registry(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
-        """Raise the registry's objections to the release, or describe how it would change."""
         return asyncio.run(self._registry.check(rejected, without_mtls))
 
     def foreign_callers(self, services: list[str]) -> dict[str, list[str]]:
-        """Return the callers outside this application, for each service that has any."""
         return asyncio.run(self._registry.foreign_callers(services))
 
     def forget_attempt(self, name: str, version: str, is_canary: bool) -> bool:
-        """Clear an earlier rollout of a version. Return True if ``restart_rollout`` is needed."""
         return asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
 
     def restart_rollout(self, name: str, version: str) -> None:
-        """Let the registry compare a version with the old one again."""
         asyncio.run(self._registry.restart_rollout(name, version))
 
     def prepare_registry(self, canaries: list[str]) -> None:
-        """Add the declarations and the grants that the new programs need."""
         asyncio.run(self._registry.prepare(canaries))
 
     def verdict(self, name: str, version: str, ids: list[str]) -> Verdict:
-        """Return the registry's view of some instances of a service's version."""
         return asyncio.run(self._registry.verdict(name, version, ids))
 
     def calls(self, name: str) -> RecentCalls | None:
-        """Return the latest calls to a service's versions, or None if they cannot be read."""
         return asyncio.run(self._registry.calls(name))
 
     def abort(self, name: str, version: str) -> None:
-        """End a version's rollout, and reject the version."""
         asyncio.run(self._registry.abort(name, version))
 
     def cancel(self, name: str, version: str) -> None:
-        """End a version's rollout without rejecting the version."""
         asyncio.run(self._registry.cancel(name, version))
 
     def restore_registry(self, kept: list[str]) -> None:
-        """Undo ``prepare_registry`` after a failure, except for the ``kept`` programs."""
         asyncio.run(self._registry.restore(kept))
 
     def finish_registry(self, job_versions: dict[str, list[str]]) -> Outcome:
-        """Apply the application's whole file, after all programs have been released."""
         return asyncio.run(self._registry.finish(job_versions))
 
     def clear_registry(self, anyway: bool) -> None:
-        """Remove everything that the application has declared."""
         asyncio.run(self._registry.clear(anyway=anyway))
 
     # Tokens and access

@@ -60,12 +60,12 @@ def read_inheritance(files: UnitFiles, state: MachineState) -> Inheritance:
             accepted[name] = version
             ended_ns = max(ended_ns, target.stat().st_mtime_ns)
 
-    # Only format 1 wrote the placements, and only the later ones write the owners.
+    # Only format 1 wrote the placements, and only the later ones write .owner files.
     machines = _read_note(state, "placement")
-    owners_ns = [file.stat().st_mtime_ns for file in state.directory.glob("*.owner")]
+    later_ns = [file.stat().st_mtime_ns for file in state.directory.glob("*.owner")]
     overwritten = list[str]()
-    if machines and owners_ns:
-        ended_ns = max(ended_ns, min(owners_ns))
+    if machines and later_ns:
+        ended_ns = max(ended_ns, min(later_ns))
         for name, version in files.accepted().items():
             if version.runs_once and name not in accepted:
                 overwritten.append(name)

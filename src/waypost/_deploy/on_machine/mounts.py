@@ -2,7 +2,7 @@
 
 Linux detaches a mount in every namespace when its mount point is deleted or replaced. That happens
 to a volume with ``rsync --delete``, and to a program's copy of ``.env`` with ``sed -i``. A mount
-also stays with its source when that is moved aside or deleted, as for the restore of a volume.
+also stays with its origin when that is moved aside or deleted, as for the restore of a volume.
 """
 
 import os
@@ -19,7 +19,7 @@ _BINDING: Final = re.compile(r"^Bind(ReadOnly)?Paths=([^:\n]+):(.+)$", re.MULTIL
 
 
 class _Mount(NamedTuple):
-    source: Path
+    origin: Path
     path: Path
     is_writable: bool
 
@@ -71,13 +71,13 @@ def repair(root: Path, unit_file: Path, accepted: AcceptedVersion) -> Repair:
 
 def _mounts_in(unit_file: Path) -> list[_Mount]:
     bindings = _BINDING.findall(unit_file.read_text())
-    return [_Mount(Path(source), Path(path), not read_only) for read_only, source, path in bindings]
+    return [_Mount(Path(origin), Path(path), not read_only) for read_only, origin, path in bindings]
 
 
 def _is_lost(process: Path, mount: _Mount) -> bool:
     view = _seen_by(process, mount.path.resolve())
     if mount.is_writable:
-        return not _is_same(view, mount.source)
+        return not _is_same(view, mount.origin)
 
     # The replica may have an earlier copy of the file, which is as good.
     return _is_same(view, mount.path)
@@ -105,5 +105,5 @@ def _is_same(first: Path, second: Path) -> bool:
 def _bind(unit: str, mount: _Mount) -> bool:
     """Mount a path in a running unit, and return True on success. That needs systemd 248."""
     options = () if mount.is_writable else ("--read-only",)
-    command = "systemctl", "bind", *options, "--", unit, mount.source, mount.path
+    command = "systemctl", "bind", *options, "--", unit, mount.origin, mount.path
     return host.run(*command, check=False).returncode == 0

@@ -147,18 +147,18 @@ def rules_text(claims: Collection[Claim]) -> str:
     """Return the commands that replace Waypost's table at once, or "" if no port is private."""
     loopback = set[int]()
     everywhere = set[int]()
-    owners = set[str]()
+    allowed = set[str]()
     for user_id, mark in claims:
         loopback.update(mark.loopback_ports)
         everywhere.update(mark.machine_ports)
         ports = *mark.loopback_ports, *mark.machine_ports
-        owners.update(f"{port} . {user_id}" for port in ports)
-    if not owners:
+        allowed.update(f"{port} . {user_id}" for port in ports)
+    if not allowed:
         return ""
 
     # The rules match every packet, so they also end a connection that began while they were gone.
     refusal = f"meta skuid {_set_of(claim.user_id for claim in claims)} reject with tcp reset"
-    rules = ['oif != "lo" accept', f"tcp dport . meta skuid {_set_of(owners)} accept"]
+    rules = ['oif != "lo" accept', f"tcp dport . meta skuid {_set_of(allowed)} accept"]
     if loopback:  # At the machine's other addresses, the same port belongs to the inbound proxy.
         rules.append(f"ip daddr 127.0.0.0/8 tcp dport {_set_of(loopback)} {refusal}")
         rules.append(f"ip6 daddr ::1 tcp dport {_set_of(loopback)} {refusal}")

@@ -120,17 +120,17 @@ def _copy_entry(folder: int, name: str, path: str, reader: Reader, copy: Path | 
         return [path]
 
     with ExitStack() as stack:
-        source = _open(stack, name, folder)
-        status = os.fstat(source)
+        opened = _open(stack, name, folder)
+        status = os.fstat(opened)
         if stat.S_ISDIR(status.st_mode):
             if copy:
                 copy.mkdir()
-            return _copy_folder(source, path, reader, copy)
+            return _copy_folder(opened, path, reader, copy)
 
-        if not (stat.S_ISREG(status.st_mode) and reader.may(source, os.R_OK)):
+        if not (stat.S_ISREG(status.st_mode) and reader.may(opened, os.R_OK)):
             return [path]
         if copy:
-            with open(source, "rb", closefd=False) as original, copy.open("xb") as file:
+            with open(opened, "rb", closefd=False) as original, copy.open("xb") as file:
                 shutil.copyfileobj(original, file)
             _copy_attributes(status, copy)
         return []

@@ -1,8 +1,7 @@
-"""The requests of a deploy to the registry, which a machine with a node sends as an admin.
+"""The requests of a deploy to the registry, which the lead sends as an admin.
 
-An *entry* is one declaration of the application's file, such as a service or an identity. The
-registry stores each entry under a *source*, which is the application's name. To *apply* a set of
-entries makes them the source's only entries. A deploy applies these sets:
+To *apply* a set of entries makes them the source's only entries. A deploy applies these sets, which
+``stages`` computes:
 
 1. ``prepare``, before any program starts: the stored entries, plus those that the new programs
    need. The old and the new release both work with them. It also enforces mutual TLS for the new
@@ -11,18 +10,7 @@ entries makes them the source's only entries. A deploy applies these sets:
 3. ``restore``, after a failure: the stored entries, plus those of the programs that are new now.
 4. ``clear``, for the removal of the application: no entries.
 
-In between, the deploy asks for verdicts on its new versions. A *rollout* gives a service's new
-version a growing share of the calls, and compares this *canary* with the old version.
-
-Reads and replaces an application's entries in the registry, as an admin.
-
-An *entry* is one declaration of the application's file, such as a service or an identity. The
-registry stores each entry under a *source*, which is the application's name.
-
-Refuses a release that conflicts with the state of the registry.
-
-An *entry* is one declaration of the application's file, such as a service or an identity. The
-registry stores each entry under a *source*, which is the application's name.
+In between, the deploy asks for verdicts on its new versions.
 """
 
 import asyncio
@@ -39,7 +27,6 @@ from waypost._application import differences
 from waypost._application.environments import in_environment
 from waypost._application.files import (
     DEFAULT_FILE,
-    Configuration,
     with_file,
     without_options_of_apply,
 )
@@ -89,147 +76,6 @@ _POLL_S: Final = 1.0
 """The pause between two requests during that wait, which lasts several seconds."""
 
 
-class EntryClient:
-    """Sends the configuration requests for a release's source."""
-
-    def __init__(self, server: str, release: ReleaseFolder) -> None:
-        self._server = server
-        self._release = release
-
-    async def export(self) -> ConfigurationResult:
-        """Return the entries of all sources, in all namespaces."""
-        return await request_configuration(self._server, ConfigurationRequest("export", Apply("")))
-
-    def own_entries(self, exported: ConfigurationResult) -> Entries:
-        """Return those of the exported entries that belong to this application's source."""
-        stored = exported.stored.entries()
-
-        entries: Entries = {}
-        for change in exported.changes:
-            if change.owner and change.owner.name == self._release.source:
-                entries[change.key] = stored[change.key]
-        return entries
-
-    async def diff(self, entries: Entries) -> ConfigurationResult:
-        """Return the changes that ``apply`` would make."""
-        return await self._send("diff", entries)
-
-    async def apply(self, entries: Entries) -> ConfigurationResult:
-        """Make ``entries`` the source's only entries."""
-        return await self._send("apply", entries)
-
-    async def apply_with_retries(self, entries: Entries) -> None:
-        """Apply entries that take access away, and retry for a while if the registry refuses."""
-        deadline_s = time.monotonic() + _IN_USE_S
-        while time.monotonic() < deadline_s:
-            with suppress(Rejected):
-                await self.apply(entries)
-                return
-            await asyncio.sleep(_POLL_S)
-
-        await self.apply(entries)
-
-    async def remove_all_anyway(self) -> None:
-        """Remove all entries of the source, even those that clients still use."""
-        request = ConfigurationRequest("apply", self.command({}), anyway=True)
-        await request_configuration(self._server, request)
-
-    async def _send(
-        self, action: Literal["apply", "diff"], entries: Entries
-    ) -> ConfigurationResult:
-        request = ConfigurationRequest(action, self.command(entries))
-        try:
-            return await request_configuration(self._server, request)
-        except Rejected as error:
-            refusal = without_options_of_apply(error, apply_command_line(self._release))
-            raise with_file(refusal, self._release.configuration.entries) from None
-        except (Denied, Invalid) as error:
-            raise with_file(error, self._release.configuration.entries) from None
-
-    def command(self, entries: Entries) -> Apply:
-        """Return the command that makes ``entries`` the source's only entries."""
-        header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
-        return header.with_entries(entries)
-
-
-def apply_command_line(release: ReleaseFolder) -> str:
-    """Return the shell command with which an admin applies a release's file by hand."""
-    command = f"waypost apply {release.path / DEFAULT_FILE}"
-    environment = environment_of(release.source)
-    return f"{command} --namespace {environment}" if environment else command
-
-
-def refuse_foreign_names(release: ReleaseFolder, difference: ConfigurationResult) -> None:
-    """Raise ``Rejected`` if another source has a program's entry, even an equal one."""
-    declared_names = release.declared_names.values()
-    identities = release.identities.values()
-
-    for change in difference.changes:
-        is_of_program = change.name in declared_names and change.kind in NAMED_KINDS
-        is_identity = change.name in identities and change.kind == "identities"
-        if change.owner is None or not (is_of_program or is_identity):
-            continue
-
-        if change.owner.name != release.source:
-            place = release.configuration.entries[change.key].place
-            raise Rejected(
-                f"{place}: The name belongs to {change.owner.name!r}, and two applications "
-                "cannot share a program. Rename it, or give this file a namespace. To move it "
-                "here, first deploy that application without its table, or end it with "
-                "'waypost deploy --remove'. If that file is only applied, run "
-                f"'{apply_command_line(release)} --take-over'."
-            )
-
-
-def refuse_access_to_environments(release: ReleaseFolder, exported: ConfigurationResult) -> None:
-    """Raise ``Invalid`` if production would get a grant for a deployed environment.
-
-    An *environment* is a copy of the application under a derived source, such as "shop.staging".
-    """
-    sources = {change.owner.name for change in exported.changes if change.owner}
-    for source in sorted(sources):
-        environment = environment_of(source)
-        application = source.removesuffix(f".{environment}")
-        if application == release.source:
-            _require_separation(release.configuration, environment)
-
-
-def _require_separation(production: Configuration, environment: str) -> None:
-    """Raise ``Invalid`` if a file would connect production with an environment.
-
-    The conversion of the file for that environment makes this check.
-    """
-    in_environment(production, environment)
-
-
-async def refuse_enforced_mtls(server: str, service: str) -> None:
-    """Raise ``Rejected`` if a service that would start without mutual TLS needs it."""
-    protection = await request_protection(server, ProtectionRequest(service))
-    if protection.setting == "enforced":
-        raise Rejected(
-            f"The registry enforces mutual TLS for {service}, but this release does not use "
-            'it. Add mtls = "enforced" to the file, or run '
-            f"'waypost mtls {service} --back'."
-        )
-
-
-async def refuse_rejected(
-    registry: "waypost.Registry", name: str, service: str, versions: Sequence[str]
-) -> None:
-    """Raise ``Rejected`` if the registry has rejected one of some versions of a service.
-
-    ``name`` is the service's name in the application's file, and ``service`` that in the registry.
-    """
-    for version in versions:
-        readiness = await core_of(registry).readiness(ReadyRequest(service, version))
-        if readiness.state == "rejected":
-            raise Rejected(
-                f"{name} {version} was rejected before. Deploy a new release, or add "
-                "--now to skip all canaries. For a second canary, first run "
-                f"'waypost rollout {service} --to {version} --no-wait'."
-            )
-
-
 def secret_for(server: str, purpose: str, source: str) -> str:
     """Derive one of an application's secrets from the token in a node's connection string."""
     token = parse_connection_string(server).token
@@ -246,7 +92,6 @@ class DeployRegistry:
     def __init__(self, server: str, release: ReleaseFolder) -> None:
         self._server = server
         self._release = release
-        self._client = EntryClient(server, release)
         self._declared_names = release.declared_names
         self._by_identity = self._identities_of(release.declared_names)
         """The declared name of each program, by the name of its identity."""
@@ -254,7 +99,6 @@ class DeployRegistry:
         self._file_entries = {
             key: written.entry for key, written in release.configuration.entries.items()
         }
-        """The entries of the release's file."""
         self._stored_entries: Entries = {}
         """The entries of the file's source before the deploy, which ``check`` reads."""
         self._enforced_early = list[str]()
@@ -275,27 +119,27 @@ class DeployRegistry:
         Returns:
             The lines that describe the changes of the registry.
         """
-        difference = await self._client.diff(self._file_entries)
-        refuse_foreign_names(self._release, difference)
+        difference = await self._send("diff", self._file_entries)
+        _refuse_foreign_names(self._release, difference)
 
-        exported = await self._client.export()
-        refuse_access_to_environments(self._release, exported)
+        exported = await self._export()
+        _refuse_access_to_environments(self._release, exported)
 
-        self._stored_entries = self._client.own_entries(exported)
+        self._stored_entries = self._own_entries(exported)
         for name in without_mtls:
-            await refuse_enforced_mtls(self._server, self._declared_names[name])
+            await _refuse_enforced_mtls(self._server, self._declared_names[name])
 
         async with self._connect() as registry:
             for name, versions in rejected_versions.items():
                 service = self._declared_names[name]
-                await refuse_rejected(registry, name, service, versions)
+                await _refuse_rejected(registry, name, service, versions)
 
-        command = self._client.command(self._file_entries)
+        command = self._command(self._file_entries)
         return list(differences.as_lines(command, difference, is_done=False))
 
     async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
         """Describe the identities outside this application that may call some services by name."""
-        exported = await self._client.export()
+        exported = await self._export()
 
         callers = dict[str, list[str]]()
         for change in exported.changes:
@@ -323,7 +167,7 @@ class DeployRegistry:
         """Return a secret that every machine with a node can compute by itself."""
         return secret_for(self._server, purpose, self._release.source)
 
-    # The record, which is the history of the application's deploys
+    # The record
 
     async def read_record(self) -> ApplicationState:
         return await read_application(self._server, self._release.source)
@@ -401,10 +245,10 @@ class DeployRegistry:
         entries = stages.before_release(
             self._stored_entries, self._file_entries, self._by_identity, judged
         )
-        await self._client.apply(entries)
+        await self._apply(entries)
 
         # The deploy of another application may have taken a name since the check.
-        refuse_foreign_names(self._release, await self._client.diff(entries))
+        _refuse_foreign_names(self._release, await self._send("diff", entries))
         await self._enforce_new_services()
 
     async def _enforce_new_services(self) -> None:
@@ -433,7 +277,7 @@ class DeployRegistry:
         """Undo ``prepare``, except for the ``kept`` programs, which are already new."""
         programs = self._identities_of(kept)
         entries = stages.with_programs(self._stored_entries, self._file_entries, programs)
-        await self._client.apply_with_retries(entries)
+        await self._apply_with_retries(entries)
 
     async def finish(self, job_versions: Mapping[str, Sequence[str]]) -> Outcome:
         """Apply the whole file, which also removes the entries that it no longer has.
@@ -450,57 +294,14 @@ class DeployRegistry:
 
         # First apply the file without enforcing mutual TLS, which is a separate, last step.
         try:
-            await self._client.apply_with_retries(stages.unenforced(entries))
+            await self._apply_with_retries(stages.unenforced(entries))
         except Rejected as error:
             # The registry refuses to take some access away, so keep the old grants.
             entries = stages.with_old_access(self._stored_entries, entries)
-            await self._client.apply(stages.unenforced(entries))
+            await self._apply(stages.unenforced(entries))
             warnings = (f"The grants that the file no longer has remain. {error.message}",)
 
         return Outcome(warnings, unenforced=await self._enforce(entries))
-
-    async def clear(self, *, anyway: bool) -> None:
-        """Remove all entries of the source. ``anyway`` also cuts off the clients that use them."""
-        await self._retire_services()
-
-        if anyway:
-            await self._client.remove_all_anyway()
-        else:
-            await self._client.apply_with_retries({})
-
-    async def _retire_services(self) -> None:
-        """Undo the state that the registry would keep after the services' entries are removed.
-
-        That state is enforced mutual TLS, active rollouts, traffic splits and reported crashes.
-        """
-        entries = stages.unenforced(self._client.own_entries(await self._client.export()))
-
-        async with self._connect() as registry:
-            retired = list[str]()
-            for service in stages.services_with_identity(entries):
-                # An instance that remains was started by something else, and must stay protected.
-                if not await rollouts.instances_of(registry, service):
-                    retired.append(service)
-
-            # Removing an entry would leave mutual TLS enforced, so first declare it as optional.
-            for service in retired:
-                entries["services", service] = DeclaredService(min_instances=0, mtls="optional")
-            await self._client.apply(entries)
-
-            for service in retired:
-                with suppress(UnknownRollout, UnknownService):
-                    if (await registry.rollout(service)).is_active:
-                        await registry.abort_rollout(service)
-                await registry.remove_split(service)
-
-                details = await details_of(registry, service)
-                if details.crashed_id:
-                    await forget_crash(registry, service, details.crashed_id)
-
-    def _identities_of(self, names: Collection[str]) -> dict[str, str]:
-        """Return the declared names of some programs of the file, by their identities."""
-        services = [service for name, service in self._declared_names.items() if name in names]
-        return {identity_of(service): service for service in services}
 
     async def _forget_outdated_failures(self, job_versions: Mapping[str, Sequence[str]]) -> None:
         """Make the registry forget a job's runs if all its failures are of outdated versions."""
@@ -527,7 +328,7 @@ class DeployRegistry:
             )
             for name in to_forget:
                 del entries["jobs", name]
-            await self._client.apply(entries)
+            await self._apply(entries)
 
     async def _complete_canceled_rollouts(self) -> None:
         """Complete the rollouts that an earlier deploy canceled, if their versions now run."""
@@ -541,7 +342,7 @@ class DeployRegistry:
     async def _enforce(self, entries: Entries) -> str:
         """Apply entries with their mutual TLS. Return the reason why it is not enforced, or ""."""
         try:
-            result = await self._client.apply(entries)
+            result = await self._apply(entries)
         except Rejected as error:
             return error.message
 
@@ -556,5 +357,163 @@ class DeployRegistry:
             return f"Some instances of {', '.join(unconfirmed)} have not confirmed it."
         return ""
 
+    async def clear(self, *, anyway: bool) -> None:
+        """Remove all entries of the source. ``anyway`` also cuts off the clients that use them."""
+        await self._retire_services()
+
+        if anyway:
+            request = ConfigurationRequest("apply", self._command({}), anyway=True)
+            await request_configuration(self._server, request)
+        else:
+            await self._apply_with_retries({})
+
+    async def _retire_services(self) -> None:
+        """Undo the state that the registry would keep after the services' entries are removed.
+
+        That state is enforced mutual TLS, active rollouts, traffic splits and reported crashes.
+        """
+        entries = stages.unenforced(self._own_entries(await self._export()))
+
+        async with self._connect() as registry:
+            retired = list[str]()
+            for service in stages.services_with_identity(entries):
+                # An instance that remains was started by something else, and must stay protected.
+                if not await rollouts.instances_of(registry, service):
+                    retired.append(service)
+
+            # Removing an entry would leave mutual TLS enforced, so first declare it as optional.
+            for service in retired:
+                entries["services", service] = DeclaredService(min_instances=0, mtls="optional")
+            await self._apply(entries)
+
+            for service in retired:
+                with suppress(UnknownRollout, UnknownService):
+                    if (await registry.rollout(service)).is_active:
+                        await registry.abort_rollout(service)
+                await registry.remove_split(service)
+
+                details = await details_of(registry, service)
+                if details.crashed_id:
+                    await forget_crash(registry, service, details.crashed_id)
+
+    def _identities_of(self, names: Collection[str]) -> dict[str, str]:
+        """Return the declared names of some programs of the file, by their identities."""
+        services = [service for name, service in self._declared_names.items() if name in names]
+        return {identity_of(service): service for service in services}
+
+    # Requests
+
+    async def _export(self) -> ConfigurationResult:
+        """Return the entries of all sources, in all namespaces."""
+        return await request_configuration(self._server, ConfigurationRequest("export", Apply("")))
+
+    def _own_entries(self, exported: ConfigurationResult) -> Entries:
+        """Return those of the exported entries that belong to this application's source."""
+        stored = exported.stored.entries()
+
+        entries: Entries = {}
+        for change in exported.changes:
+            if change.owner and change.owner.name == self._release.source:
+                entries[change.key] = stored[change.key]
+        return entries
+
+    async def _apply(self, entries: Entries) -> ConfigurationResult:
+        return await self._send("apply", entries)
+
+    async def _apply_with_retries(self, entries: Entries) -> None:
+        """Apply entries that take access away, and retry for a while if the registry refuses."""
+        deadline_s = time.monotonic() + _IN_USE_S
+        while time.monotonic() < deadline_s:
+            with suppress(Rejected):
+                await self._apply(entries)
+                return
+            await asyncio.sleep(_POLL_S)
+
+        await self._apply(entries)
+
+    async def _send(
+        self, action: Literal["apply", "diff"], entries: Entries
+    ) -> ConfigurationResult:
+        request = ConfigurationRequest(action, self._command(entries))
+        try:
+            return await request_configuration(self._server, request)
+        except Rejected as error:
+            refusal = without_options_of_apply(error, _apply_command_line(self._release))
+            raise with_file(refusal, self._release.configuration.entries) from None
+        except (Denied, Invalid) as error:
+            raise with_file(error, self._release.configuration.entries) from None
+
+    def _command(self, entries: Entries) -> Apply:
+        header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
+        return header.with_entries(entries)
+
     def _connect(self) -> "waypost.Connector":
         return waypost.connect(self._server, namespace="", cache_dir=None)
+
+
+def _apply_command_line(release: ReleaseFolder) -> str:
+    """Return the shell command with which an admin applies a release's file by hand."""
+    command = f"waypost apply {release.path / DEFAULT_FILE}"
+    environment = environment_of(release.source)
+    return f"{command} --namespace {environment}" if environment else command
+
+
+def _refuse_foreign_names(release: ReleaseFolder, difference: ConfigurationResult) -> None:
+    """Raise ``Rejected`` if another source has a program's entry, even an equal one."""
+    declared_names = release.declared_names.values()
+    identities = release.identities.values()
+
+    for change in difference.changes:
+        is_of_program = change.name in declared_names and change.kind in NAMED_KINDS
+        is_identity = change.name in identities and change.kind == "identities"
+        if change.owner is None or not (is_of_program or is_identity):
+            continue
+
+        if change.owner.name != release.source:
+            place = release.configuration.entries[change.key].place
+            raise Rejected(
+                f"{place}: The name belongs to {change.owner.name!r}, and two applications "
+                "cannot share a program. Rename it, or give this file a namespace. To move it "
+                "here, first deploy that application without its table, or end it with "
+                "'waypost deploy --remove'. If that file is only applied, run "
+                f"'{_apply_command_line(release)} --take-over'."
+            )
+
+
+def _refuse_access_to_environments(release: ReleaseFolder, exported: ConfigurationResult) -> None:
+    """Raise ``Invalid`` if production would get a grant for a deployed environment."""
+    sources = {change.owner.name for change in exported.changes if change.owner}
+    for source in sorted(sources):
+        environment = environment_of(source)
+        application = source.removesuffix(f".{environment}")
+        if application == release.source:
+            # The conversion raises if the file would connect production with the environment.
+            in_environment(release.configuration, environment)
+
+
+async def _refuse_enforced_mtls(server: str, service: str) -> None:
+    """Raise ``Rejected`` if a service that would start without mutual TLS needs it."""
+    protection = await request_protection(server, ProtectionRequest(service))
+    if protection.setting == "enforced":
+        raise Rejected(
+            f"The registry enforces mutual TLS for {service}, but this release does not use "
+            'it. Add mtls = "enforced" to the file, or run '
+            f"'waypost mtls {service} --back'."
+        )
+
+
+async def _refuse_rejected(
+    registry: "waypost.Registry", name: str, service: str, versions: Sequence[str]
+) -> None:
+    """Raise ``Rejected`` if the registry has rejected one of some versions of a service.
+
+    ``name`` is the service's name in the application's file, and ``service`` that in the registry.
+    """
+    for version in versions:
+        readiness = await core_of(registry).readiness(ReadyRequest(service, version))
+        if readiness.state == "rejected":
+            raise Rejected(
+                f"{name} {version} was rejected before. Deploy a new release, or add "
+                "--now to skip all canaries. For a second canary, first run "
+                f"'waypost rollout {service} --to {version} --no-wait'."
+            )

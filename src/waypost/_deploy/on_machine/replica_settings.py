@@ -1,8 +1,7 @@
 """Chooses the command, the ports and the files of each replica of a new version.
 
-A *replica* is one process of a program, and has its own systemd unit. The unit runs ``waypost run``
-with saved copies of the application's file and of the program's variables, so that a later edit in
-the release folder has no effect.
+A replica's unit runs ``waypost run`` with saved copies of the application's file and of the
+program's variables, so that a later edit in the release folder has no effect.
 """
 
 import sys

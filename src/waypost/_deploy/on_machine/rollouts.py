@@ -1,14 +1,8 @@
-"""The registry requests with which a deploy inspects and ends the rollouts of its services.
+"""The registry requests with which a deploy follows, judges and ends the rollouts of its services.
 
-A *rollout* moves a service's calls to a new version in steps. While it is active, the new version
-is a *canary*, which the registry compares with the old one. An *aborted* rollout rejects the
-version, whereas a *canceled* one leaves it without a verdict. A *promotion* accepts it at once.
-
-Asks the registry whether the instances of a service's version are healthy and accepted.
-
-The result is a ``Verdict``. A new version first runs as a *canary*: a *rollout* gives it a growing
-share of the calls, and compares it with the old version. An instance is *drained* if an operator
-has taken it out of service, so that it gets no calls that could be compared.
+An *aborted* rollout rejects the version, whereas a *canceled* one leaves it without a verdict. A
+*promotion* accepts it at once. A drained instance gets no calls that could be compared, so it only
+has to pass its checks.
 """
 
 import asyncio

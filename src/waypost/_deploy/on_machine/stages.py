@@ -1,12 +1,10 @@
 """Computes the registry's entries for each stage of a deploy. This module performs no I/O.
 
-An *entry* is a declaration from the application's services.toml, such as a service, or an identity
-with its grants. Its key is its kind and its name, as in ``("services", "shop/web")``.
-
 The old release must keep working until the new one is accepted, and again after a rejection. A
 deploy therefore only adds at first, and applies the exact file at the end.
 
-The functions share these arguments:
+An entry's key is its kind and its name, as in ``("services", "shop/web")``. The functions share
+these arguments:
 
 - ``stored``: The application's entries in the registry before the deploy.
 - ``file``: The entries in the new release's services.toml.

@@ -1,16 +1,13 @@
 """Reads a release folder as root, and finds the faults that would stop its programs here.
 
-A release folder has an application's code, and a services.toml ("the file") that describes its
-programs. A program has two names: the full name under which it is declared in the registry, and the
-name without a namespace that the deploy's record uses.
+``read_release`` checks the folder by itself. ``check_programs`` then makes sure that the programs
+would take no user, name or port that is not their own. Neither changes anything.
+
+A program has two names: the full name under which it is declared in the registry, and the name
+without a namespace that the application's record uses.
 
 Root runs nothing from the folder, and a link in it cannot make root read a file elsewhere for a
 program. Variables come only from ``.env``, because a unit does not have those of root's shell.
-
-Checks that the programs of a release would take no name or port that is not their own.
-
-Each program runs as a system user that a deploy creates for it. A ``Mark`` is the line in a unit
-file that names the unit's application, program and ports. This module changes nothing.
 """
 
 import os
@@ -86,7 +83,6 @@ class ReleaseFolder(NamedTuple):
 
     @property
     def identities(self) -> dict[str, str]:
-        """The name of each program's identity."""
         return {name: identity_of(full_name) for name, full_name in self.declared_names.items()}
 
     @property
@@ -134,7 +130,7 @@ def read_release(
 
     specs = dict[str, ProgramSpec]()
     programs = dict[str, LocalProgram]()
-    port_owners = dict[int, str]()
+    port_claims = dict[int, str]()
     for full_name, in_file in configuration.programs.items():
         written = replace(in_file, shipped=shipped)
         name = names[full_name]
@@ -147,7 +143,7 @@ def read_release(
 
         if specs[name].is_placed_on(machine):
             variables = variables_of(folder, account, written)
-            programs[name] = _checked(written, configuration, variables, port_owners)
+            programs[name] = _checked(written, configuration, variables, port_claims)
 
     declared_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(
@@ -361,7 +357,7 @@ def _checked(
     written: FileProgram,
     configuration: Configuration,
     variables: Environment,
-    port_owners: dict[int, str],
+    port_claims: dict[int, str],
 ) -> LocalProgram:
     """Return a program with this machine's variables, or raise an error if it cannot run here."""
     for service, key in order.callees_of(written, variables).items():
@@ -372,7 +368,7 @@ def _checked(
                 f"{written.env_name} replace it with the address for production.",
             )
 
-    program = program_checks.checked_program(written, variables, port_owners)
+    program = program_checks.checked_program(written, variables, port_claims)
     if program.environment:
         refuse_production_upstreams(program)
 
@@ -424,8 +420,8 @@ def _require_free_port(
 ) -> None:
     """Raise an error if the port that a program's setting ``key`` names is in use."""
     program = release.programs[name]
-    owner = next((mark for _, mark in files.all_marks() if port in mark.ports), None)
-    if owner is not None and program_checks.is_in_use(port):
+    other = next((mark for _, mark in files.all_marks() if port in mark.ports), None)
+    if other is not None and program_checks.is_in_use(port):
         # The port of an upstream is a key, which cannot be a variable.
         keys = [own for own, _ in program_checks.fixed_ports(program)]
         fix = f"Give {name} other machines or another port. A variable lets either differ"
@@ -433,7 +429,7 @@ def _require_free_port(
             fix = f"Give {name} other machines. A variable lets them differ"
         raise program.invalid(
             key,
-            f"The port {port} belongs to {owner.program} of the application {owner.source}. "
+            f"The port {port} belongs to {other.program} of the application {other.source}. "
             f"{fix} between environments.",
         )
 

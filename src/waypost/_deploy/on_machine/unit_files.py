@@ -1,9 +1,4 @@
-"""Finds and names the systemd unit files of one application on this machine.
-
-Each replica of a program is a unit. Each program also has a systemd *target*, which describes its
-accepted version and lists the units that a boot starts. Every file contains a ``Mark``, which names
-its program, its version and its *source*, which is the application's name in the registry.
-"""
+"""Finds and names the systemd unit files of one application on this machine."""
 
 import io
 import os
@@ -89,9 +84,7 @@ class UnitFiles:
         return units.account_of(self._source, name)
 
     def target(self, name: str) -> str:
-        """Return the name of a program's target."""
         return f"{self.account(name)}.target"
 
     def booted_units(self, name: str, accepted: AcceptedVersion) -> list[str]:
-        """Return the names of the units that a boot starts for a program's accepted version."""
         return units.booted_units(self.account(name), accepted)

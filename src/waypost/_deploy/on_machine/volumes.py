@@ -366,6 +366,5 @@ def _hand_over(folder: Path, user: str) -> None:
 
 
 def _delete(folder: Path) -> None:
-    # Unlike shutil.rmtree, rm handles any depth. The next deploy retries after a failure.
     if folder.exists():
-        host.run("rm", "-rf", "--one-file-system", "--", folder, check=False)
+        host.delete_tree(folder, check=False)  # The next deploy retries after a failure.

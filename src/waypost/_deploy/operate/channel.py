@@ -42,8 +42,7 @@ _CLOSE_S: Final = 15.0
 """How long a machine may clean up, which includes stopping the remote command."""
 
 
-class Message(msgspec.Struct, frozen=True, tag=True):
-    """The base of all messages."""
+class Message(msgspec.Struct, frozen=True, tag=True): ...
 
 
 class Heartbeat(Message, frozen=True):

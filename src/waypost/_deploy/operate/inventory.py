@@ -1,8 +1,4 @@
-"""The programs that have been deployed on a machine, and how a user's words select among them.
-
-A *source* is an application's name. A ``Mark`` is the note in a deploy's files, such as its systemd
-units, that names their application, program and version.
-"""
+"""The programs that have been deployed on a machine, and how a user's words select among them."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -12,7 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._deploy import units
-from waypost._deploy.state import stored_owners
+from waypost._deploy.state import stored_programs
 from waypost._deploy.units import Mark, title_of
 from waypost._protocol.native.applications import environment_of
 from waypost.errors import Invalid, UnknownService
@@ -99,10 +95,10 @@ def not_found(
 
 def programs_on(root: Path) -> list[DeployedProgram]:
     """Return every program that a deploy has ever started on the machine below ``root``."""
-    # Every program has an owner file. Only an accepted one also has a systemd target, whose mark
+    # Every program has an .owner file. Only an accepted one also has a systemd target, whose mark
     # names the version and therefore replaces the earlier entry.
     programs = dict[str, DeployedProgram]()
-    for mark in *stored_owners(root), *_marks_of_targets(root):
+    for mark in *stored_programs(root), *_marks_of_targets(root):
         program = DeployedProgram(mark.source, mark.namespace, mark.program)
         if mark.accepted:
             program = replace(program, version=mark.accepted.version, build=mark.accepted.build)

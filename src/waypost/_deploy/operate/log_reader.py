@@ -54,7 +54,7 @@ class LineFilter:
         self._root = root
         self._selection = query.selection
         self._pattern = re.compile(query.pattern)
-        self._owners = dict[str, DeployedProgram | None]()
+        self._by_unit = dict[str, DeployedProgram | None]()
 
     def programs(self) -> dict[str, DeployedProgram]:
         """Return the selected programs, by account."""
@@ -78,9 +78,9 @@ class LineFilter:
             if unit is None:
                 continue
 
-            if unit_name not in self._owners:  # A deploy may have added the program meanwhile.
-                self._owners[unit_name] = self.programs().get(unit["account"])
-            program = self._owners[unit_name]
+            if unit_name not in self._by_unit:  # A deploy may have added the program meanwhile.
+                self._by_unit[unit_name] = self.programs().get(unit["account"])
+            program = self._by_unit[unit_name]
 
             # Any of the dropped lines may have matched the pattern.
             if program is not None and (dropped or self._pattern.search(text)):

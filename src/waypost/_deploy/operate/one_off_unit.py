@@ -199,7 +199,7 @@ def _relay(channel: Channel, unit_socket: socket.socket) -> None:
         unit_socket.shutdown(socket.SHUT_RDWR)
 
 
-def _wait_readable(source: int | socket.socket, timeout_s: float | None) -> bool:
+def _wait_readable(stream: int | socket.socket, timeout_s: float | None) -> bool:
     """Wait for data or for the end of the input, and return False after a timeout."""
-    readable, _, _ = select.select([source], [], [], timeout_s)
+    readable, _, _ = select.select([stream], [], [], timeout_s)
     return bool(readable)

@@ -1,11 +1,14 @@
 """The part of ``waypost deploy`` that runs on the user's side, and sends requests to machines.
 
-``coordinator`` has the course of a whole deploy. ``fleet`` locks and surveys the machines, and
-``record`` reads the application's history, to which ``adoption`` adds that of an early build.
-``plan`` turns both into one step for each program, whose versions ``versioning`` names, and
-``schedule`` decides when a step begins.
+``Deploy`` in ``coordinator`` has the whole course:
 
-``release`` performs a step, ``reporting`` shows it, and ``record_writer`` records it. ``trials``
-watches the new versions, ``call_checks`` the calls of those without a canary, and ``health_checks``
-the accepted ones. ``withdrawal`` ends a deploy that has failed.
+1. ``fleet`` locks and surveys the machines, and ``record`` reads the application's history.
+2. ``plan`` turns both into one ``Step`` for each program, and ``safeguards`` may refuse them.
+3. ``schedule`` lets the steps take turns. ``procedures`` performs each, and ``record_writer``
+   records it.
+
+A machine is *absent*, or *left out*, if the record gives it programs, but it is not in this deploy.
+
+A one-time job runs once for each *key*, which is its version or else the release folder.
+``record.successes[job][key]`` lists the machines on which it has succeeded.
 """

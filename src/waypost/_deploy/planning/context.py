@@ -21,8 +21,6 @@ class Clock(NamedTuple):
 
 
 class DeployContext(NamedTuple):
-    """The machines, the plan, the output and the time of one deploy."""
-
     fleet: Fleet
     plan: Plan
     writer: RecordWriter

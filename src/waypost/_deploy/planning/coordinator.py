@@ -1,22 +1,8 @@
-"""Runs a whole deploy of an application to its machines.
+"""Runs a whole deploy: it plans and checks, performs the steps, and then finishes or withdraws.
 
-A deploy has three phases:
+A withdrawal removes only the trials, so the versions that earlier steps have accepted stay.
 
-1. It surveys the machines, makes a plan and checks it. Nothing is changed yet.
-2. It performs the plan's *steps*. Each step changes one program on all machines. A machine
-   *accepts* a new version once that version is healthy there.
-3. If all steps succeed, it applies the application's file (services.toml) to the registry.
-   Otherwise, it *withdraws*: it removes the new versions that are not accepted yet.
-
-The *lead* is the machine that talks to the registry. The *record* is the registry's account of the
-application's deploys. ``plan.record`` is the record before this deploy, and ``writer.record`` is
-the current one, which includes this deploy's changes so far.
-
-Reports a failed deploy, and returns the machines and the registry to the accepted versions.
-
-A deploy consists of *steps*, each of which changes one program on all machines. To *withdraw* means
-to remove the new versions that are not accepted yet. Versions that earlier steps have accepted
-stay. The *lead* is the machine that sends the requests to the registry.
+``plan.record`` is the record before this deploy, and ``writer.record`` is the current one.
 """
 
 import re
@@ -43,7 +29,6 @@ from waypost._deploy.planning.reporting import (
     report_intention,
     report_step,
 )
-from waypost._deploy.planning.safeguards import check_absent_machines
 from waypost._deploy.planning.schedule import Failed, Schedule
 from waypost._deploy.planning.step import Step
 from waypost._deploy.units import is_shipped
@@ -53,28 +38,316 @@ from waypost.errors import WaypostError
 _READ_ONLY: Final = re.compile(r"read-only file ?system|\bEROFS\b", re.IGNORECASE)
 
 
-class Withdrawal:
-    """Ends a deploy that has failed."""
+class DeployOptions(NamedTuple):
+    timeout_s: float
+    holder: str = ""
+    """The folder, user and host of this deploy, which a deploy that waits for its lock shows."""
+    ssh_targets: Sequence[str] = ()
+    """``--ssh``: The machines, for the commands that a message suggests."""
+    environment: str = ""
+    """``--namespace``: The environment, or "" for production."""
+    is_dry: bool = False
+    """``--dry-run``: Only show what would change."""
+    leaves_data: Collection[str] = ()
+    """``--leave-data``: The programs that may move or be removed although their data stays."""
+    without: Collection[str] = ()
+    """``--without``: The machines that may be left out although they still run programs."""
+    anyway: bool = False
+    """``--anyway``: Allow changes in a deployed folder, and the removal of a service in use."""
+    skips_canaries: bool = False
+    """``--now``: A new version only has to become healthy, even if it was rejected before."""
+    restarted: Collection[str] = ()
+    """``--restart``: The programs whose processes are replaced even if nothing has changed."""
+    is_removal: bool = False
+    """``--remove``: Remove the whole application."""
+    is_same_application: bool = False
+    """``--same-application``: Allow a folder in another place than the earlier releases."""
+    shipping: Shipping | None = None
+    """``--from``: The machines are locked already, and have the release and its variables."""
 
-    def __init__(self, context: DeployContext, releaser: Releaser, schedule: Schedule) -> None:
-        self._context = context
-        self._fleet = context.fleet
-        self._plan = context.plan
-        self._writer = context.writer
-        self._reporter = context.reporter
-        self._releaser = releaser
-        self._schedule = schedule
 
-    def after_failed_version(self, step: Step, failure: Failed) -> None:
+class Deploy:
+    """One run of the command. Creating it makes all checks, and changes nothing."""
+
+    def __init__(
+        self,
+        machines: Sequence[Machine],
+        folder: str,
+        reporter: Reporter,
+        options: DeployOptions,
+        clock: Clock = Clock(),  # noqa: B008  (it is immutable)
+    ) -> None:
+        self._reporter = reporter
+        self._anyway = options.anyway
+        self._shipping = options.shipping
+
+        # A dry run takes no locks.
+        holder = None if options.is_dry or options.shipping else options.holder
+        fleet = survey_fleet(
+            machines, folder, holder, options.environment, is_removal=options.is_removal
+        )
+        state = fleet.lead.read_record()
+        safeguards.check_room(state)
+        stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
+        record = newest_record(fleet, stored, state.cluster_version)
+        fleet, record, notes = recognize(fleet, record, state)
+        record = adoption.adopted(record, fleet, options.without)
+        for note in notes:  # They may explain a refusal.
+            reporter.note(note)
+        plan = _make_checked_plan(fleet, record, options)
+        self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
+        stopping = safeguards.check_absent_machines(
+            fleet, plan.record, options.without, reporter, clock
+        )
+
+        self._fleet = fleet
+        self._plan = plan
+        self._writer = RecordWriter(fleet, plan, state, stopping, clock.now)
+        self._context = DeployContext(
+            fleet=fleet,
+            plan=plan,
+            writer=self._writer,
+            reporter=reporter,
+            progress=ProgressLines(reporter, clock.now),
+            clock=clock,
+            timeout_s=options.timeout_s,
+            ssh_targets=options.ssh_targets,
+            skips_canaries=options.skips_canaries,
+        )
+        self._releaser = Releaser(self._context)
+        self._schedule = Schedule(plan, self._releaser.pause)
+
+        self._announce(options.environment, stored)
+
+    @property
+    def record(self) -> ApplicationRecord:
+        return self._writer.record
+
+    def describe(self) -> None:
+        """Show what ``run`` would change."""
+        if self._fleet.is_removal:
+            survey = self._fleet.lead_survey
+            self._reporter.note(describe_removal(survey.source, survey.namespace))
+
+        for step in self._plan.steps:
+            report_intention(self._reporter, step)
+
+        lines = "The registry would change as follows:", *self._differences
+        self._reporter.note("\n".join(lines))
+
+    def run(self) -> bool:
+        """Deploy the release, and return True if it runs as its file says."""
+        self._writer.open()
+        try:
+            if not self._perform_steps():
+                return False
+            return self._finish_removal() if self._fleet.is_removal else self._finish()
+        finally:
+            with suppress(WaypostError):  # The registry also notices when the writes stop.
+                self._writer.close()
+
+    # Before the first change
+
+    def _announce(self, environment: str, stored: ApplicationRecord) -> None:
+        """Show what is unusual about this deploy."""
+        if environment:
+            survey = self._fleet.lead_survey
+            self._reporter.note(f"This is {survey.source}, in the namespace {survey.namespace}.")
+
+        for warning in self._plan.warnings:
+            self._reporter.warning(warning)
+
+        record = self._plan.record
+        if self._shipping and record.variables not in ("", self._shipping.variables):
+            self._warn_of_skipped_jobs()
+
+        if stored.id not in ("", record.id):
+            self._reporter.note("The registry has another cluster's record, which is replaced.")
+        elif record.deploy > stored.deploy:
+            self._reporter.note(
+                "The registry's record is out of date, so a machine's copy replaces it."
+            )
+        if self._plan.attempt.is_rollback:
+            self._reporter.note(
+                "This is an earlier release, so the callers switch first, without a canary."
+            )
+
+    def _warn_of_skipped_jobs(self) -> None:
+        """Name the jobs that will not act on new variables, such as one that sets a password."""
+        for step in self._plan.steps:
+            if not (step.runs_once and step.spec and step.spec.version) or step.batches:
+                continue
+
+            if set(step.versions.values()) != {old.version for old in step.old.values()}:
+                self._reporter.warning(
+                    f"{step.name} has already run for its version {step.spec.version}, so it does "
+                    "not run with the new variables. If it must, give it a version that it has "
+                    "never had."
+                )
+
+    # The steps
+
+    def _perform_steps(self) -> bool:
+        """Return True if all steps succeed. Otherwise, return to the accepted versions."""
+        canaries = [step.name for step in self._plan.steps if step.is_canary]
+        self._fleet.lead.prepare_registry(canaries)
+
+        try:
+            self._begin()
+            if self._fleet.is_removal:
+                self._await_unrecorded_runs()
+            self._schedule.run(self._releaser.perform)
+        except Failed as failure:
+            step = self._schedule.current
+            assert step is not None
+            self._after_failed_version(step, failure)
+            return False
+        except WaypostError as error:
+            self._reporter.warning(error.message)
+            self._withdraw(self._schedule.current)
+            return False
+        return True
+
+    def _begin(self) -> None:
+        """Let each machine undo an interrupted deploy, and tell it which programs keep running."""
+        # A machine keeps the file hashes of deleted folders only for the last few releases in this
+        # list. The accepted releases matter most, so they go last, in their original order.
+        releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
+
+        for name, machine in self._fleet.machines.items():
+            beginning = Beginning(
+                deploy=self._writer.number,
+                record_id=self._writer.record.id,
+                is_copy=name in self._fleet.copies,
+                revision=self._plan.attempt.release.revision,
+                staying=tuple(
+                    step.name for step in self._plan.steps if name in step.running_old_version
+                ),
+                kept=tuple(step.name for step in self._plan.steps if step.keeps_version(name)),
+                stale_tokens=stale_tokens(self._fleet, self._plan.record, name),
+                folders=tuple(release.folder for release in releases),
+            )
+            for program, cause in machine.begin(beginning).items():
+                self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
+
+        # An interrupted deploy may have failed to record some versions that the machines run.
+        self._writer.place_running_versions()
+
+    def _await_unrecorded_runs(self) -> None:
+        """Wait for the jobs that an interrupted deploy has started.
+
+        A removal may have no step for such a job, because no machine has accepted it.
+        """
+        for survey in self._fleet.surveys.values():
+            for name in survey.unrecorded_runs:
+                self._schedule.wait_for(self._releaser.await_runs(name))
+
+    # After the last step
+
+    def _finish(self) -> bool:
+        """Accept the release, and return True if everything is as its file says."""
+        try:
+            self._writer.complete(self._shipping)
+            self._end_absent_machines()
+            are_healthy = self._schedule.wait_for(self._releaser.check_doubtful())
+            do_calls_work = self._schedule.wait_for(self._releaser.calls.check_accepted())
+            have_stayed_up = self._releaser.check_started()
+            is_applied = self._apply_file()
+            has_succeeded = is_applied and are_healthy and do_calls_work and have_stayed_up
+            if has_succeeded and self._shipping:
+                self._writer.adopt_variables(self._shipping.variables)
+            return has_succeeded
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The release runs, but its file is not applied. {error.message}"
+            )
+            return False
+
+    def _finish_removal(self) -> bool:
+        """Record the application's end, and return True if nothing of it remains in force."""
+        source = self._plan.record.source
+        try:
+            self._writer.complete(self._shipping)
+            self._end_absent_machines()
+            for machine in self._fleet.machines.values():
+                machine.remove_remains()
+            self._fleet.lead.clear_registry(self._anyway)
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The removal of {source} is not complete. {error.message} Then run the command "
+                "again."
+            )
+            return False
+
+        kept = "volumes and users" if self._shipping else "volumes, users and releases"
+        self._reporter.note(f"{source} is removed. Its data, {kept} stay.")
+        return True
+
+    def _end_absent_machines(self) -> None:
+        """End the tokens on the machines that are left out, once their programs have drained."""
+        programs = self._writer.record.programs
+        retired = [name for name, program in programs.items() if program.retired]
+        if not retired:
+            return
+
+        if late := self._schedule.wait_for(self._releaser.await_left_out_machines(retired)):
+            self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
+        self._writer.end_tokens(retired)
+
+    def _apply_file(self) -> bool:
+        """Apply the exact file, and return True if all of it is in force."""
+        outcome = self._fleet.lead.finish_registry(self._reported_job_versions())
+        for warning in outcome.warnings:
+            self._reporter.warning(warning)
+
+        folders = list[str]()
+        for machine in self._fleet.machines.values():
+            folders += machine.folders()
+        folders = [folder for folder in folders if not is_shipped(folder)]  # The user owns these.
+        if folders or not self._shipping:
+            self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
+
+        if outcome.unenforced:
+            self._reporter.warning(
+                f"The release runs, but mutual TLS is not enforced. {outcome.unenforced} Then run "
+                "the command again."
+            )
+        return not outcome.unenforced
+
+    def _reported_job_versions(self) -> dict[str, list[str]]:
+        """Return, for each job, the versions whose failed runs the registry should still report.
+
+        The registry shows a failed run to the operator. After a deploy, it should forget failures
+        that the new release has made irrelevant.
+        """
+        jobs = dict[str, list[str]]()
+        for step in self._plan.steps:
+            if step.kind != "job" or step.spec is None:  # A job without a spec is being removed.
+                continue
+
+            versions = set[str]()
+            # A one-time job has succeeded by now, even if the registry has missed its report.
+            if not step.runs_once:
+                versions.update(step.versions.values())
+            # The new version of a scheduled job may not have run yet, so the failures of earlier
+            # versions still count. After a rollback, they do not.
+            if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
+                versions.update(self._writer.record.programs[step.name].history)
+            jobs[step.name] = sorted(versions)
+        return jobs
+
+    # After a failure
+
+    def _after_failed_version(self, step: Step, failure: Failed) -> None:
         """Explain why a step's new version has failed, and then withdraw."""
         self._report_failure(step, failure)
         self._abort_rollout(step, failure)
-        self.withdraw(step)
+        self._withdraw(step)
 
         if failure.result == "rejected":
             self._reporter.note("To deploy this release anyway, without canaries, add --now.")
 
-    def withdraw(self, failed: Step | None) -> None:
+    def _withdraw(self, failed: Step | None) -> None:
         """Return to the accepted versions on every machine that can still be reached.
 
         ``failed`` is the step that was running, or None if no step had begun.
@@ -174,313 +447,6 @@ class Withdrawal:
             self._reporter.warning(error.message)
             return False
         return True
-
-
-class DeployOptions(NamedTuple):
-    """The choices of the user."""
-
-    timeout_s: float
-    holder: str = ""
-    """The folder, user and host of this deploy, which a deploy that waits for its lock shows."""
-    ssh_targets: Sequence[str] = ()
-    """``--ssh``: The machines, for the commands that a message suggests."""
-    environment: str = ""
-    """``--namespace``: The environment, or "" for production."""
-    is_dry: bool = False
-    """``--dry-run``: Only show what would change."""
-    leaves_data: Collection[str] = ()
-    """``--leave-data``: The programs that may move or be removed although their data stays."""
-    without: Collection[str] = ()
-    """``--without``: The machines that may be left out although they still run programs."""
-    anyway: bool = False
-    """``--anyway``: Allow changes in a deployed folder, and the removal of a service in use."""
-    skips_canaries: bool = False
-    """``--now``: A new version only has to become healthy, even if it was rejected before."""
-    restarted: Collection[str] = ()
-    """``--restart``: The programs whose processes are replaced even if nothing has changed."""
-    is_removal: bool = False
-    """``--remove``: Remove the whole application."""
-    is_same_application: bool = False
-    """``--same-application``: Allow a folder in another place than the earlier releases."""
-    shipping: Shipping | None = None
-    """``--from``: The machines are locked already, and have the release and its variables."""
-
-
-class Deploy:
-    """One run of the command. Creating it makes all checks, and changes nothing."""
-
-    def __init__(
-        self,
-        machines: Sequence[Machine],
-        folder: str,
-        reporter: Reporter,
-        options: DeployOptions,
-        clock: Clock = Clock(),  # noqa: B008  (it is immutable)
-    ) -> None:
-        self._reporter = reporter
-        self._anyway = options.anyway
-        self._shipping = options.shipping
-
-        # A dry run takes no locks.
-        holder = None if options.is_dry or options.shipping else options.holder
-        fleet = survey_fleet(
-            machines, folder, holder, options.environment, is_removal=options.is_removal
-        )
-        state = fleet.lead.read_record()
-        safeguards.check_room(state)
-        stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
-        record = newest_record(fleet, stored, state.cluster_version)
-        fleet, record, notes = recognize(fleet, record, state)
-        record = adoption.adopted(record, fleet, options.without)
-        for note in notes:  # They may explain a refusal.
-            reporter.note(note)
-        plan = _make_checked_plan(fleet, record, options)
-        self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
-        stopping = check_absent_machines(fleet, plan.record, options.without, reporter, clock)
-
-        self._fleet = fleet
-        self._plan = plan
-        self._writer = RecordWriter(fleet, plan, state, stopping, clock.now)
-        context = self._make_context(options, clock)
-        self._releaser = Releaser(context)  # It performs one step.
-        self._schedule = Schedule(plan, self._releaser.pause)  # It runs the steps in their order.
-        self._withdrawal = Withdrawal(context, self._releaser, self._schedule)
-
-        self._announce(options.environment, stored)
-
-    def _make_context(self, options: DeployOptions, clock: Clock) -> DeployContext:
-        return DeployContext(
-            fleet=self._fleet,
-            plan=self._plan,
-            writer=self._writer,
-            reporter=self._reporter,
-            progress=ProgressLines(self._reporter, clock.now),
-            clock=clock,
-            timeout_s=options.timeout_s,
-            ssh_targets=options.ssh_targets,
-            skips_canaries=options.skips_canaries,
-        )
-
-    @property
-    def record(self) -> ApplicationRecord:
-        """The application's record, with this deploy's changes so far."""
-        return self._writer.record
-
-    def describe(self) -> None:
-        """Show what ``run`` would change."""
-        if self._fleet.is_removal:
-            survey = self._fleet.lead_survey
-            self._reporter.note(describe_removal(survey.source, survey.namespace))
-
-        for step in self._plan.steps:
-            report_intention(self._reporter, step)
-
-        lines = "The registry would change as follows:", *self._differences
-        self._reporter.note("\n".join(lines))
-
-    def run(self) -> bool:
-        """Deploy the release, and return True if it runs as its file says."""
-        self._writer.open()
-        try:
-            if not self._perform_steps():
-                return False
-            return self._finish_removal() if self._fleet.is_removal else self._finish()
-        finally:
-            with suppress(WaypostError):  # The registry also notices when the writes stop.
-                self._writer.close()
-
-    # Before the first change
-
-    def _announce(self, environment: str, stored: ApplicationRecord) -> None:
-        """Show what is unusual about this deploy."""
-        if environment:
-            survey = self._fleet.lead_survey
-            self._reporter.note(f"This is {survey.source}, in the namespace {survey.namespace}.")
-
-        for warning in self._plan.warnings:
-            self._reporter.warning(warning)
-
-        record = self._plan.record
-        if self._shipping and record.variables not in ("", self._shipping.variables):
-            self._warn_of_skipped_jobs()
-
-        if stored.id not in ("", record.id):
-            self._reporter.note("The registry has another cluster's record, which is replaced.")
-        elif record.deploy > stored.deploy:
-            self._reporter.note(
-                "The registry's record is out of date, so a machine's copy replaces it."
-            )
-        if self._plan.attempt.is_rollback:
-            self._reporter.note(
-                "This is an earlier release, so the callers switch first, without a canary."
-            )
-
-    def _warn_of_skipped_jobs(self) -> None:
-        """Name the jobs that will not act on new variables, such as one that sets a password."""
-        for step in self._plan.steps:
-            if not (step.runs_once and step.spec and step.spec.version) or step.batches:
-                continue
-
-            if set(step.versions.values()) != {old.version for old in step.old.values()}:
-                self._reporter.warning(
-                    f"{step.name} has already run for its version {step.spec.version}, so it does "
-                    "not run with the new variables. If it must, give it a version that it has "
-                    "never had."
-                )
-
-    # The steps
-
-    def _perform_steps(self) -> bool:
-        """Return True if all steps succeed. Otherwise, return to the accepted versions."""
-        canaries = [step.name for step in self._plan.steps if step.is_canary]
-        self._fleet.lead.prepare_registry(canaries)
-
-        try:
-            self._begin()
-            if self._fleet.is_removal:
-                self._await_unrecorded_runs()
-            self._schedule.run(self._releaser.perform)
-        except Failed as failure:
-            step = self._schedule.current
-            assert step is not None
-            self._withdrawal.after_failed_version(step, failure)
-            return False
-        except WaypostError as error:
-            self._reporter.warning(error.message)
-            self._withdrawal.withdraw(self._schedule.current)
-            return False
-        return True
-
-    def _begin(self) -> None:
-        """Let each machine undo an interrupted deploy, and tell it which programs keep running."""
-        # A machine keeps the file hashes of deleted folders only for the last few releases in this
-        # list. The accepted releases matter most, so they go last, in their original order.
-        releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
-
-        for name, machine in self._fleet.machines.items():
-            beginning = Beginning(
-                deploy=self._writer.number,
-                record_id=self._writer.record.id,
-                is_copy=name in self._fleet.copies,
-                revision=self._plan.attempt.release.revision,
-                staying=tuple(
-                    step.name for step in self._plan.steps if name in step.running_old_version
-                ),
-                kept=tuple(step.name for step in self._plan.steps if step.keeps_version(name)),
-                stale_tokens=stale_tokens(self._fleet, self._plan.record, name),
-                folders=tuple(release.folder for release in releases),
-            )
-            for program, cause in machine.begin(beginning).items():
-                self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
-
-        # An interrupted deploy may have failed to record some versions that the machines run.
-        self._writer.place_running_versions()
-
-    def _await_unrecorded_runs(self) -> None:
-        """Wait for the jobs that an interrupted deploy has started.
-
-        A removal may have no step for such a job, because no machine has accepted it.
-        """
-        for survey in self._fleet.surveys.values():
-            for name in survey.unrecorded_runs:
-                self._schedule.wait_for(self._releaser.await_runs(name))
-
-    # After the last step
-
-    def _finish(self) -> bool:
-        """Accept the release, and return True if everything is as its file says."""
-        try:
-            self._writer.complete(self._shipping)
-            self._end_absent_machines()
-            are_healthy = self._schedule.wait_for(self._releaser.health.check_doubtful())
-            do_calls_work = self._schedule.wait_for(self._releaser.calls.check_accepted())
-            have_stayed_up = self._releaser.health.check_started()
-            is_applied = self._apply_file()
-            has_succeeded = is_applied and are_healthy and do_calls_work and have_stayed_up
-            if has_succeeded and self._shipping:
-                self._writer.adopt_variables(self._shipping.variables)
-            return has_succeeded
-        except WaypostError as error:
-            self._reporter.warning(
-                f"The release runs, but its file is not applied. {error.message}"
-            )
-            return False
-
-    def _finish_removal(self) -> bool:
-        """Record the application's end, and return True if nothing of it remains in force."""
-        source = self._plan.record.source
-        try:
-            self._writer.complete(self._shipping)
-            self._end_absent_machines()
-            for machine in self._fleet.machines.values():
-                machine.remove_remains()
-            self._fleet.lead.clear_registry(self._anyway)
-        except WaypostError as error:
-            self._reporter.warning(
-                f"The removal of {source} is not complete. {error.message} Then run the command "
-                "again."
-            )
-            return False
-
-        kept = "volumes and users" if self._shipping else "volumes, users and releases"
-        self._reporter.note(f"{source} is removed. Its data, {kept} stay.")
-        return True
-
-    def _end_absent_machines(self) -> None:
-        """End the tokens on the machines that are left out, once their programs have drained."""
-        programs = self._writer.record.programs
-        retired = [name for name, program in programs.items() if program.retired]
-        if not retired:
-            return
-
-        if late := self._schedule.wait_for(self._releaser.await_left_out_machines(retired)):
-            self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
-        self._writer.end_tokens(retired)
-
-    def _apply_file(self) -> bool:
-        """Apply the exact file, and return True if all of it is in force."""
-        outcome = self._fleet.lead.finish_registry(self._reported_job_versions())
-        for warning in outcome.warnings:
-            self._reporter.warning(warning)
-
-        folders = list[str]()
-        for machine in self._fleet.machines.values():
-            folders += machine.folders()
-        folders = [folder for folder in folders if not is_shipped(folder)]  # The user owns these.
-        if folders or not self._shipping:
-            self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
-
-        if outcome.unenforced:
-            self._reporter.warning(
-                f"The release runs, but mutual TLS is not enforced. {outcome.unenforced} Then run "
-                "the command again."
-            )
-        return not outcome.unenforced
-
-    def _reported_job_versions(self) -> dict[str, list[str]]:
-        """Return, for each job, the versions whose failed runs the registry should still report.
-
-        The registry shows a failed run to the operator. After a deploy, it should forget failures
-        that the new release has made irrelevant.
-        """
-        jobs = dict[str, list[str]]()
-        for step in self._plan.steps:
-            if step.kind != "job" or step.spec is None:  # A job without a spec is being removed.
-                continue
-
-            versions = set[str]()
-            # A one-time job has succeeded by now, even if the registry has missed its report.
-            if not step.runs_once:
-                versions.update(step.versions.values())
-            # The new version of a scheduled job may not have run yet, so the failures of earlier
-            # versions still count. After a rollback, they do not.
-            if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
-                versions.update(self._writer.record.programs[step.name].history)
-            jobs[step.name] = sorted(versions)
-        return jobs
-
-
-# Planning and checking
 
 
 def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:

@@ -1,7 +1,6 @@
 """Refuses a deploy that would separate programs from their data. This module performs no I/O.
 
-A program keeps files on a machine in its *data folder* (``data = true``) or in *volumes*, which are
-writable paths of the release that several programs can share. Waypost never moves these files.
+Waypost never moves a data folder (``data = true``) or a volume.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence

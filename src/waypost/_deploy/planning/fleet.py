@@ -1,12 +1,8 @@
 """The machines of one deploy, and how far each of them is trusted.
 
-Each machine reads its own copy of the application's file, and returns a *survey*: a description of
-the programs in the file and of the versions that the machine has installed. In a survey, ``specs``
-has all programs of the file, and ``local`` has those that the file places on that machine.
-
-The first machine is the *lead*. It must have a registry node, because it sends all requests to the
-registry. Another machine may be compromised, so its survey must not decide how programs are
-deployed elsewhere. The facts that all machines share are therefore taken from the lead's survey.
+The lead must have a registry node. Another machine may be compromised, so its survey must not
+decide how programs are deployed elsewhere. The facts that all machines share are therefore taken
+from the lead's survey.
 """
 
 from collections.abc import Sequence

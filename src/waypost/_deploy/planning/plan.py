@@ -1,13 +1,4 @@
-"""Turns the surveys and the record into the steps of a deploy. This module performs no I/O.
-
-A *survey* is a machine's description of the release and of its installed versions. The *record* is
-the registry's account of the application's earlier deploys. A *step* changes one program on all
-machines. The *lead* is the deploy's first machine, whose survey describes the application's file.
-
-A version is *accepted* on a machine once a deploy has found it healthy there. It is *superseded* if
-it is still installed, but a later deploy has replaced or moved the program. A *canary* is a new
-version that the registry compares with the old one. A *one-time job* is a job without a schedule.
-"""
+"""Turns the surveys and the record into the steps of a deploy. This module performs no I/O."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
@@ -266,7 +257,6 @@ class _Planner:
         return step._replace(versions=self._versions_of(step, relocations), relocations=relocations)
 
     def _versions_of(self, step: Step, relocations: int) -> dict[str, str]:
-        """Return the name of a program's version on each of its machines."""
         key = self._fleet.lead_survey.version_key
         revision = self._attempt.release.revision
         accepted = versioning.known_versions(step, self.record)

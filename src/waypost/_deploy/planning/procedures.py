@@ -3,38 +3,11 @@
 A deploy finishes one program on all machines, rather than one machine with all programs. Otherwise,
 a new caller would meet another machine's old callee, and a good release would be rejected.
 
-Each procedure yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
+A procedure starts the trials, watches them, and accepts them. Each method that returns ``Waiting``
+yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
 
-A *trial* is a new version that runs on a machine, but is not *accepted* yet, so that a boot would
-not start it. A *verdict* is the registry's view of its instances. The *record* is the registry's
-account of what should run where.
-
-A ``Step`` describes the change of one program. Its ``old`` and ``versions`` have the installed and
-the wanted version for each machine, and it groups the machines as follows:
-
-- ``changing``: They start new replicas, in ``batches`` that follow each other.
-- ``unchanged``: They already have the wanted version.
-- ``paused``: They get the wanted version without replicas. Those in ``pausing`` lack that so far.
-- ``leaving``: They have the program, but must lose it.
-- ``superseded``: They have the program installed, but an earlier deploy has stopped it there.
-
-A machine is *left out* if it has programs of the application, but is not part of this deploy.
-
-Watches the new version of a program until it has passed its trial or has failed.
-
-A *trial* is a new version that runs on a machine, but is not accepted yet. The machine reports the
-state of its processes. For a service, the registry also gives a *verdict* on the instances, usually
-after a *canary*, in which it compares their calls with those of the old version.
-
-A method that returns ``Waiting`` is a generator, which yields whenever it has to wait.
-
-Checks the health of the programs whose versions are already accepted.
-
-A deploy keeps a program's replicas on each machine that already has the right version, which are
-the step's ``unchanged`` machines. If those replicas are unhealthy, the step is *doubtful*, and is
-checked again at the end of the deploy. An *obstacle* is a sentence that says what is wrong.
-
-A method that returns ``Waiting`` is a generator, which yields whenever it has to wait.
+The replicas on a step's ``unchanged`` machines are only checked. If they are unhealthy, the step is
+*doubtful*, and is checked again at the end of the deploy.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -69,337 +42,6 @@ _Passed: TypeAlias = tuple[Step, Sequence[Verdict]]
 """A service's step, with the verdict on each of its batches."""
 
 
-class TrialWatcher:
-    """Waits for the outcome of trials, and shows their progress."""
-
-    def __init__(self, context: DeployContext) -> None:
-        self._context = context
-        self._fleet = context.fleet
-        self._writer = context.writer
-        self._reporter = context.reporter
-        self._progress = context.progress
-        self._clock = context.clock
-        self._timeout_s = context.timeout_s
-
-        self._polled = dict[str, dict[str, Trial]]()
-        """The trials on each machine, which one request has fetched for all steps of a turn."""
-
-    def end_turn(self) -> None:
-        """Make the next polls ask the machines again."""
-        self._polled.clear()
-
-    def forget_attempt(self, step: Step, version: str) -> Waiting[None]:
-        """Keep the calls of an earlier attempt from counting against a version's new start."""
-        lead = self._fleet.lead  # The machine that sends the deploy's requests to the registry.
-        needs_new_canary = lead.forget_attempt(step.name, version, step.is_canary)
-        if not needs_new_canary:
-            return
-
-        text = "Waiting for the last reports on its earlier canary."
-        deadline_s = self._clock.now() + _LAST_REPORTS_S
-        while self._clock.now() < deadline_s:
-            self._progress.show(f"{step.name} {version}", text, "forgetting")
-            yield None
-
-        self._fleet.lead.restart_rollout(step.name, version)
-
-    def await_verdict(
-        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
-    ) -> Waiting[Verdict]:
-        """Return the acceptance of a service's new instances, or raise ``Failed``.
-
-        The timeout limits only how long the instances are unhealthy or unknown without a break.
-        There is no deadline while they wait for their start, or while their canary runs.
-        """
-        subject = f"{step.name} {version}"
-        deadline_s: float | None = None
-
-        while True:
-            if "waiting" in self._trial_states(step, instance_ids, is_poll=True):
-                deadline_s = None
-                self._progress.show(subject, _waiting_text(step, instance_ids))
-                yield None
-                continue
-
-            machine, verdict = self._worst_verdict(step, version, instance_ids)
-            if verdict.state == "accepted":
-                return verdict
-
-            if verdict.state == "canary":
-                deadline_s = None
-            elif deadline_s is None:
-                # Start the timeout only now, because other steps may have run for a long time since
-                # the previous poll.
-                deadline_s = self._clock.now() + self._timeout_s
-            elif self._clock.now() > deadline_s:
-                why = f"It was not healthy on {machine} within {self._timeout_s:g} s (--timeout)."
-                raise Failed("failed", f"{why} {verdict.why}", version, machine)
-
-            self._progress.show(subject, verdict.why, verdict.phase)
-            yield None
-
-    def await_uptime(self, step: Step, batch: Sequence[str]) -> Waiting[None]:
-        """Return once a worker's new replicas have stayed up long enough, or raise ``Failed``."""
-        subject = f"{step.name} {step.versions[batch[0]]}"
-        up_since_s = self._clock.now()
-
-        while True:
-            if "waiting" in self._trial_states(step, batch):
-                up_since_s = self._clock.now()
-                self._progress.show(subject, _waiting_text(step, batch))
-            elif self._clock.now() >= up_since_s + STEADY_S:
-                return
-            else:
-                self._progress.show(subject, f"It is starting on {', '.join(batch)}.")
-            yield None
-
-    def await_success(self, step: Step, machine: str) -> Waiting[None]:
-        """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
-        subject = f"{step.name} {step.versions[machine]}"
-
-        while self._trial_states(step, [machine]) != {"done"}:
-            text = f"It is running on {machine}."
-            if self._progress.is_due(subject):
-                text = self._progress_of_job(step, machine)
-            self._progress.show(subject, text)
-            yield None
-
-    def await_old_version(self, step: Step) -> Waiting[None]:
-        """Wait for a service's old version to become healthy, but only while it is starting.
-
-        An old version that stays unhealthy only causes a warning, because the new one may be the
-        fix.
-        """
-        machines = [name for name in step.old if name not in step.superseded]
-        version = min(step.old_versions)
-        subject = f"{step.name} {version}"
-        deadline_s = self._clock.now() + BOOT_S
-
-        while True:
-            any_instance = list[str]()
-            verdict = self._fleet.lead.verdict(step.name, version, any_instance)
-            if verdict.state not in ("unknown", "unhealthy"):
-                return
-
-            if self._clock.now() > deadline_s or not self._context.is_starting(step, machines):
-                self._reporter.warning(f"{subject} is not healthy. {verdict.why}")
-                return
-            self._progress.show(subject, verdict.why)
-            yield None
-
-    def require_no_crash(self, step: Step) -> None:
-        """Raise ``Failed`` if a new replica has ended, even one that has already passed."""
-        self._trial_states(step, step.changing)
-
-    def without_crash(self, steps: Iterable[Step]) -> list[Step]:
-        """Return the steps whose new replicas have not ended, with one request to each machine."""
-        self._polled.clear()
-        return [
-            step
-            for step in steps
-            if all(self._poll(step, machine).state != "failed" for machine in step.changing)
-        ]
-
-    def _progress_of_job(self, step: Step, machine: str) -> str:
-        """Describe a one-time job's run, or the earlier run behind which it waits."""
-        for run in self._fleet.machines[machine].ongoing_runs(step.name):
-            if run.version != step.versions[machine]:
-                return describe_run(step, machine, run)
-
-        last_line = self._fleet.machines[machine].last_output(step.name)[-1:]
-        return " ".join((f"It is running on {machine}.", *last_line))
-
-    def _trial_states(
-        self, step: Step, machines: Iterable[str], *, is_poll: bool = False
-    ) -> set[str]:
-        """Return the states of the new replicas, or raise ``Failed`` if one has ended.
-
-        A poll may get the states from earlier in this turn, so it must not decide an acceptance.
-        """
-        states = set[str]()
-        for machine in machines:
-            if is_poll:
-                trial = self._poll(step, machine)
-            else:
-                trial = self._fleet.machines[machine].trial(step.name)
-
-            if trial.state == "failed":
-                why = f"It {trial.why} on {machine}."
-                raise Failed("failed", why, step.versions[machine], machine)
-            states.add(trial.state)
-        return states
-
-    def _poll(self, step: Step, machine: str) -> Trial:
-        if step.name not in self._polled.get(machine, ()):
-            self._polled[machine] = self._fleet.machines[machine].trials()
-        return self._polled[machine][step.name]
-
-    def _worst_verdict(
-        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
-    ) -> tuple[str, Verdict]:
-        """Return the least favorable verdict with its machine, or raise ``Failed``."""
-        verdicts = dict[str, Verdict]()
-        for machine, ids in instance_ids.items():
-            verdict = self._fleet.lead.verdict(step.name, version, ids)
-            if verdict.state == "rejected":
-                self._writer.reject(step.name, version)
-                raise Failed("rejected", verdict.why, version)
-
-            has_chosen_host = self._fleet.surveys[machine].local[step.name].has_host
-            if verdict.loopback and self._fleet.is_spread and not has_chosen_host:
-                why = (
-                    f"It listens only on {verdict.loopback} on {machine}, where other machines "
-                    f'cannot reach it. Add mtls = "enforced" to [services.{step.name}], or let it '
-                    "listen on 0.0.0.0."
-                )
-                raise Failed("failed", why, version, machine)
-            verdicts[machine] = verdict
-
-        worst = min(verdicts, key=lambda machine: _WORST_FIRST.index(verdicts[machine].state))
-        return worst, verdicts[worst]
-
-
-def _waiting_text(step: Step, machines: Iterable[str]) -> str:
-    if step.stops_first:
-        return f"It starts on {', '.join(machines)} once the old version has stopped."
-    return f"It is starting on {', '.join(machines)}."
-
-
-class HealthChecks:
-    """Checks and reports the replicas that a deploy keeps, and those that it has accepted."""
-
-    def __init__(
-        self, context: DeployContext, done: Sequence[Step], restarts: Mapping[str, list[str]]
-    ) -> None:
-        """Initialize the checks. The caller adds to ``done`` and ``restarts`` during the deploy.
-
-        Args:
-            context: The deploy.
-            done: The steps whose new version at least one machine has accepted.
-            restarts: For each program whose old version the deploy has started, the reasons.
-        """
-        self._context = context
-        self._fleet = context.fleet
-        self._plan = context.plan
-        self._reporter = context.reporter
-        self._progress = context.progress
-        self._clock = context.clock
-        self._timeout_s = context.timeout_s
-
-        self._done = done
-        self._restarts = restarts
-        self._doubtful = list[Step]()
-
-    def check_unchanged(self, step: Step) -> Waiting[None]:
-        """Report the unchanged replicas if they are healthy, or leave them to ``check_doubtful``.
-
-        Unhealthy replicas are no failure yet, because a later step may repair a service that they
-        call. The deploy waits for them now only if a later step needs them, and they may recover.
-        """
-        if not step.unchanged:
-            return
-
-        if step.kind == "service" and self._is_needed_later(step) and self._may_recover(step):
-            obstacle = yield from self._await_unchanged(step, self._clock.now())
-        else:
-            obstacle = self._obstacle_of(step)
-
-        if obstacle:
-            self._doubtful.append(step)
-        else:
-            self._report_kept(step)
-
-    def check_doubtful(self) -> Waiting[bool]:
-        """Return True if the unchanged programs are healthy, now that the others are new."""
-        began_s = self._clock.now()
-
-        are_healthy = True
-        for step in self._doubtful:
-            obstacle = yield from self._await_unchanged(step, began_s)
-            if obstacle:
-                are_healthy = False
-                self._report_unhealthy(step, obstacle)
-            else:
-                self._report_kept(step)
-        return are_healthy
-
-    def check_started(self) -> bool:
-        """Return True if no replica that this deploy has started and accepted has crashed."""
-        steps = [step for step in self._done if step.kind != "job"]
-
-        crashes = dict[str, str]()
-        for machine in dict.fromkeys(name for step in steps for name in step.changing):
-            names = [step.name for step in steps if machine in step.changing]
-            for name, ending in self._fleet.machines[machine].crashes(names).items():
-                if ending:
-                    crashes.setdefault(name, f"It {ending} on {machine}")
-
-        for step in steps:
-            if crash := crashes.get(step.name):
-                why = f"{crash} after its successful start. Deploy a fix, or roll back."
-                self._report_unhealthy(step, why)
-        return not crashes
-
-    def _is_needed_later(self, step: Step) -> bool:
-        """Return True if a later step starts a program that depends on this one."""
-        later_steps = self._plan.steps[self._plan.steps.index(step) + 1 :]
-        return any(
-            later.starts_replicas and step.name in later.prerequisites for later in later_steps
-        )
-
-    def _may_recover(self, step: Step) -> bool:
-        """Return True if unhealthy replicas may still become healthy by themselves.
-
-        That is so if they are starting, or if this deploy has started the program or a
-        prerequisite.
-        """
-        started = {done.name for done in self._done}.union(self._restarts)
-        if not started.isdisjoint((step.name, *step.prerequisites)):
-            return True
-        return self._context.is_starting(step, step.unchanged)
-
-    def _await_unchanged(self, step: Step, since_s: float) -> Waiting[str]:
-        """Give the replicas that stay time to start. Return their last obstacle, or ""."""
-        # A program that this deploy has started again gets as much time as a new version.
-        patience_s = self._timeout_s if step.name in self._restarts else BOOT_S
-
-        while obstacle := self._obstacle_of(step):
-            if self._clock.now() > since_s + patience_s:
-                break
-            self._progress.show(f"{step.name} {listed(step.versions.values())}", obstacle)
-            yield None
-        return obstacle
-
-    def _obstacle_of(self, step: Step) -> str:
-        """Return the reason why the replicas that stay are not all running and healthy, or ""."""
-        for machine in step.unchanged:
-            if fault := self._fleet.machines[machine].fault(step.name):
-                return f"It {fault} on {machine}."
-
-            if step.kind == "service":
-                ids = self._context.instance_ids(step, machine)
-                verdict = self._fleet.lead.verdict(step.name, step.versions[machine], ids)
-                if verdict.state == "rejected":
-                    return f"Its version gets no calls. See 'waypost describe {step.service}'."
-                if verdict.state in ("unknown", "unhealthy"):
-                    return verdict.why
-        return ""
-
-    def _report_kept(self, step: Step) -> None:
-        """Report that a program keeps its version, unless the step has changed some machine."""
-        if step.starts_replicas:
-            return
-
-        if step.name in self._restarts:
-            report_step(self._reporter, step, "restarted", " ".join(self._restarts[step.name]))
-        else:
-            report_unchanged(self._reporter, step)
-
-    def _report_unhealthy(self, step: Step, why: str) -> None:
-        log = self._context.logs_command(step.name)
-        report_step(self._reporter, step, "not healthy", f"{why} Log: {log}")
-
-
 class Releaser:
     """Performs the steps of a plan.
 
@@ -408,19 +50,19 @@ class Releaser:
         suspended: The programs that were stopped on the machines that they leave.
         removed: The programs whose removal from those machines has begun.
         restarts: The sentences that say why the deploy has started a program's old version.
-        health: The checks of the versions that are already accepted.
-        calls: The checks of the calls to the versions that no canary has measured.
     """
 
     def __init__(self, context: DeployContext) -> None:
         self._context = context
         self._fleet = context.fleet
+        self._plan = context.plan
         self._writer = context.writer
         self._reporter = context.reporter
         self._progress = context.progress
         self._clock = context.clock
         self._timeout_s = context.timeout_s
 
+        self.calls = CallChecks(context)
         self.done = list[Step]()
         self.suspended = set[str]()
         self.removed = set[str]()
@@ -428,11 +70,12 @@ class Releaser:
 
         self._unannounced = list[tuple[Step, Sequence[str]]]()
         """The trials that are about to begin, with their machines."""
+        self._polled = dict[str, dict[str, Trial]]()
+        """The trials on each machine, which one request has fetched for all steps of a turn."""
         self._passed = dict[str, _Passed]()
         """The services that have passed their trials, and wait for the rest of their wave."""
-        self._trials = TrialWatcher(context)
-        self.health = HealthChecks(context, self.done, self.restarts)
-        self.calls = CallChecks(context)
+        self._doubtful = list[Step]()
+        """The steps whose unchanged replicas were unhealthy, and get a second check at the end."""
 
     def perform(self, step: Step) -> Waiting[None]:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
@@ -462,7 +105,7 @@ class Releaser:
 
     def pause(self) -> None:
         """Sleep until the next poll, after telling the registry that the deploy still runs."""
-        self._trials.end_turn()
+        self._polled.clear()
         self._writer.refresh()
         self._clock.sleep(_POLL_S)
 
@@ -524,18 +167,18 @@ class Releaser:
 
         if step.is_canary and step.starts_replicas and step.old_versions:
             # Without a healthy old version, the registry would skip the canary.
-            yield from self._trials.await_old_version(step)
+            yield from self._await_old_version(step)
 
         verdicts = list[Verdict]()
         started_s = dict[str, float]()
         for batch in step.batches:
             version = step.versions[batch[0]]
             if version not in started_s:
-                yield from self._trials.forget_attempt(step, version)
+                yield from self._forget_attempt(step, version)
                 started_s[version] = self._clock.now()
 
             instance_ids = yield from self._start(step, batch)
-            verdict = yield from self._trials.await_verdict(step, version, instance_ids)
+            verdict = yield from self._await_verdict(step, version, instance_ids)
             verdicts.append(verdict)
 
             # An operator who promotes a canary has overruled its calls.
@@ -549,13 +192,13 @@ class Releaser:
                 self._accept_services(self._take_wave(step))
         else:
             self._accept_services([(step, verdicts)])
-        yield from self.health.check_unchanged(step)
+        yield from self._check_unchanged(step)
 
     def _take_wave(self, first: Step) -> list[_Passed]:
         """Return the services to accept now. One that has crashed fails in its own turn."""
-        self._trials.require_no_crash(first)
+        self._require_no_crash(first)
         others = [step for step, _ in self._passed.values() if step is not first]
-        wave = first, *self._trials.without_crash(others)
+        wave = first, *self._without_crash(others)
         return [self._passed.pop(step.name) for step in wave]
 
     def _accept_services(self, wave: Sequence[_Passed]) -> None:
@@ -598,8 +241,8 @@ class Releaser:
 
         for batch in step.batches:
             yield from self._start(step, batch)
-            yield from self._trials.await_uptime(step, batch)
-        self._trials.require_no_crash(step)
+            yield from self._await_uptime(step, batch)
+        self._require_no_crash(step)
 
         # Remove it first, so that an interruption cannot leave it on its old and its new machines.
         self._remove_from_old_machines(step)
@@ -609,7 +252,7 @@ class Releaser:
             why = f"It has stayed up for {STEADY_S:g} s."
             result = "restarted" if step.is_restart else "running, not judged"
             report_step(self._reporter, step, result, why)
-        yield from self.health.check_unchanged(step)
+        yield from self._check_unchanged(step)
 
     def _release_scheduled_job(self, step: Step) -> Waiting[None]:
         """Replace the timers. No run takes place, so nothing can be judged."""
@@ -624,7 +267,7 @@ class Releaser:
 
         if step.starts_replicas:
             report_step(self._reporter, step, "scheduled")
-        yield from self.health.check_unchanged(step)
+        yield from self._check_unchanged(step)
 
     def _release_one_time_job(self, step: Step) -> Waiting[None]:
         """Run the job to its end, on one machine after another."""
@@ -633,7 +276,7 @@ class Releaser:
 
         for machine in step.changing:
             yield from self._start(step, [machine])
-            yield from self._trials.await_success(step, machine)
+            yield from self._await_success(step, machine)
             self._accept([step], machine)  # A run cannot be undone, so it counts at once.
 
         self._remove_from_old_machines(step)
@@ -754,6 +397,295 @@ class Releaser:
                 text = f"Waiting for it to stop on {machine} ({elapsed_s:.0f} s)."
                 self._progress.show(f"{name} {listed(versions)}", text)
                 yield None
+
+    # Watching the trials
+
+    def _await_old_version(self, step: Step) -> Waiting[None]:
+        """Wait for a service's old version to become healthy, but only while it is starting.
+
+        An old version that stays unhealthy only causes a warning, because the new one may be the
+        fix.
+        """
+        machines = [name for name in step.old if name not in step.superseded]
+        version = min(step.old_versions)
+        subject = f"{step.name} {version}"
+        deadline_s = self._clock.now() + BOOT_S
+
+        while True:
+            any_instance = list[str]()
+            verdict = self._fleet.lead.verdict(step.name, version, any_instance)
+            if verdict.state not in ("unknown", "unhealthy"):
+                return
+
+            if self._clock.now() > deadline_s or not self._context.is_starting(step, machines):
+                self._reporter.warning(f"{subject} is not healthy. {verdict.why}")
+                return
+            self._progress.show(subject, verdict.why)
+            yield None
+
+    def _forget_attempt(self, step: Step, version: str) -> Waiting[None]:
+        """Keep the calls of an earlier attempt from counting against a version's new start."""
+        lead = self._fleet.lead
+        needs_new_canary = lead.forget_attempt(step.name, version, step.is_canary)
+        if not needs_new_canary:
+            return
+
+        text = "Waiting for the last reports on its earlier canary."
+        deadline_s = self._clock.now() + _LAST_REPORTS_S
+        while self._clock.now() < deadline_s:
+            self._progress.show(f"{step.name} {version}", text, "forgetting")
+            yield None
+
+        self._fleet.lead.restart_rollout(step.name, version)
+
+    def _await_verdict(
+        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
+    ) -> Waiting[Verdict]:
+        """Return the acceptance of a service's new instances, or raise ``Failed``.
+
+        The timeout limits only how long the instances are unhealthy or unknown without a break.
+        There is no deadline while they wait for their start, or while their canary runs.
+        """
+        subject = f"{step.name} {version}"
+        deadline_s: float | None = None
+
+        while True:
+            if "waiting" in self._trial_states(step, instance_ids, is_poll=True):
+                deadline_s = None
+                self._progress.show(subject, _waiting_text(step, instance_ids))
+                yield None
+                continue
+
+            machine, verdict = self._worst_verdict(step, version, instance_ids)
+            if verdict.state == "accepted":
+                return verdict
+
+            if verdict.state == "canary":
+                deadline_s = None
+            elif deadline_s is None:
+                # Start the timeout only now, because other steps may have run for a long time since
+                # the previous poll.
+                deadline_s = self._clock.now() + self._timeout_s
+            elif self._clock.now() > deadline_s:
+                why = f"It was not healthy on {machine} within {self._timeout_s:g} s (--timeout)."
+                raise Failed("failed", f"{why} {verdict.why}", version, machine)
+
+            self._progress.show(subject, verdict.why, verdict.phase)
+            yield None
+
+    def _worst_verdict(
+        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
+    ) -> tuple[str, Verdict]:
+        """Return the least favorable verdict with its machine, or raise ``Failed``."""
+        verdicts = dict[str, Verdict]()
+        for machine, ids in instance_ids.items():
+            verdict = self._fleet.lead.verdict(step.name, version, ids)
+            if verdict.state == "rejected":
+                self._writer.reject(step.name, version)
+                raise Failed("rejected", verdict.why, version)
+
+            has_chosen_host = self._fleet.surveys[machine].local[step.name].has_host
+            if verdict.loopback and self._fleet.is_spread and not has_chosen_host:
+                why = (
+                    f"It listens only on {verdict.loopback} on {machine}, where other machines "
+                    f'cannot reach it. Add mtls = "enforced" to [services.{step.name}], or let it '
+                    "listen on 0.0.0.0."
+                )
+                raise Failed("failed", why, version, machine)
+            verdicts[machine] = verdict
+
+        worst = min(verdicts, key=lambda machine: _WORST_FIRST.index(verdicts[machine].state))
+        return worst, verdicts[worst]
+
+    def _await_uptime(self, step: Step, batch: Sequence[str]) -> Waiting[None]:
+        """Return once a worker's new replicas have stayed up long enough, or raise ``Failed``."""
+        subject = f"{step.name} {step.versions[batch[0]]}"
+        up_since_s = self._clock.now()
+
+        while True:
+            if "waiting" in self._trial_states(step, batch):
+                up_since_s = self._clock.now()
+                self._progress.show(subject, _waiting_text(step, batch))
+            elif self._clock.now() >= up_since_s + STEADY_S:
+                return
+            else:
+                self._progress.show(subject, f"It is starting on {', '.join(batch)}.")
+            yield None
+
+    def _await_success(self, step: Step, machine: str) -> Waiting[None]:
+        """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
+        subject = f"{step.name} {step.versions[machine]}"
+
+        while self._trial_states(step, [machine]) != {"done"}:
+            text = f"It is running on {machine}."
+            if self._progress.is_due(subject):
+                text = self._progress_of_job(step, machine)
+            self._progress.show(subject, text)
+            yield None
+
+    def _progress_of_job(self, step: Step, machine: str) -> str:
+        """Describe a one-time job's run, or the earlier run behind which it waits."""
+        for run in self._fleet.machines[machine].ongoing_runs(step.name):
+            if run.version != step.versions[machine]:
+                return describe_run(step, machine, run)
+
+        last_line = self._fleet.machines[machine].last_output(step.name)[-1:]
+        return " ".join((f"It is running on {machine}.", *last_line))
+
+    def _require_no_crash(self, step: Step) -> None:
+        """Raise ``Failed`` if a new replica has ended, even one that has already passed."""
+        self._trial_states(step, step.changing)
+
+    def _without_crash(self, steps: Iterable[Step]) -> list[Step]:
+        """Return the steps whose new replicas have not ended, with one request to each machine."""
+        self._polled.clear()
+        return [
+            step
+            for step in steps
+            if all(self._poll(step, machine).state != "failed" for machine in step.changing)
+        ]
+
+    def _trial_states(
+        self, step: Step, machines: Iterable[str], *, is_poll: bool = False
+    ) -> set[str]:
+        """Return the states of the new replicas, or raise ``Failed`` if one has ended.
+
+        A poll may get the states from earlier in this turn, so it must not decide an acceptance.
+        """
+        states = set[str]()
+        for machine in machines:
+            if is_poll:
+                trial = self._poll(step, machine)
+            else:
+                trial = self._fleet.machines[machine].trial(step.name)
+
+            if trial.state == "failed":
+                why = f"It {trial.why} on {machine}."
+                raise Failed("failed", why, step.versions[machine], machine)
+            states.add(trial.state)
+        return states
+
+    def _poll(self, step: Step, machine: str) -> Trial:
+        if step.name not in self._polled.get(machine, ()):
+            self._polled[machine] = self._fleet.machines[machine].trials()
+        return self._polled[machine][step.name]
+
+    # Watching the accepted versions
+
+    def _check_unchanged(self, step: Step) -> Waiting[None]:
+        """Report the unchanged replicas if they are healthy, or leave them to ``check_doubtful``.
+
+        Unhealthy replicas are no failure yet, because a later step may repair a service that they
+        call. The deploy waits for them now only if a later step needs them, and they may recover.
+        """
+        if not step.unchanged:
+            return
+
+        if step.kind == "service" and self._is_needed_later(step) and self._may_recover(step):
+            obstacle = yield from self._await_unchanged(step, self._clock.now())
+        else:
+            obstacle = self._obstacle_of(step)
+
+        if obstacle:
+            self._doubtful.append(step)
+        else:
+            self._report_kept(step)
+
+    def check_doubtful(self) -> Waiting[bool]:
+        """Return True if the unchanged programs are healthy, now that the others are new."""
+        began_s = self._clock.now()
+
+        are_healthy = True
+        for step in self._doubtful:
+            obstacle = yield from self._await_unchanged(step, began_s)
+            if obstacle:
+                are_healthy = False
+                self._report_unhealthy(step, obstacle)
+            else:
+                self._report_kept(step)
+        return are_healthy
+
+    def check_started(self) -> bool:
+        """Return True if no replica that this deploy has started and accepted has crashed."""
+        steps = [step for step in self.done if step.kind != "job"]
+
+        crashes = dict[str, str]()
+        for machine in dict.fromkeys(name for step in steps for name in step.changing):
+            names = [step.name for step in steps if machine in step.changing]
+            for name, ending in self._fleet.machines[machine].crashes(names).items():
+                if ending:
+                    crashes.setdefault(name, f"It {ending} on {machine}")
+
+        for step in steps:
+            if crash := crashes.get(step.name):
+                why = f"{crash} after its successful start. Deploy a fix, or roll back."
+                self._report_unhealthy(step, why)
+        return not crashes
+
+    def _is_needed_later(self, step: Step) -> bool:
+        """Return True if a later step starts a program that depends on this one."""
+        later_steps = self._plan.steps[self._plan.steps.index(step) + 1 :]
+        return any(
+            later.starts_replicas and step.name in later.prerequisites for later in later_steps
+        )
+
+    def _may_recover(self, step: Step) -> bool:
+        """Return True if unhealthy replicas may still become healthy by themselves.
+
+        That is so if they are starting, or if this deploy has started the program or a
+        prerequisite.
+        """
+        started = {done.name for done in self.done}.union(self.restarts)
+        if not started.isdisjoint((step.name, *step.prerequisites)):
+            return True
+        return self._context.is_starting(step, step.unchanged)
+
+    def _await_unchanged(self, step: Step, since_s: float) -> Waiting[str]:
+        """Give the replicas that stay time to start. Return their last obstacle, or ""."""
+        # A program that this deploy has started again gets as much time as a new version.
+        patience_s = self._timeout_s if step.name in self.restarts else BOOT_S
+
+        while obstacle := self._obstacle_of(step):
+            if self._clock.now() > since_s + patience_s:
+                break
+            self._progress.show(f"{step.name} {listed(step.versions.values())}", obstacle)
+            yield None
+        return obstacle
+
+    def _obstacle_of(self, step: Step) -> str:
+        """Return the reason why the replicas that stay are not all running and healthy, or ""."""
+        for machine in step.unchanged:
+            if fault := self._fleet.machines[machine].fault(step.name):
+                return f"It {fault} on {machine}."
+
+            if step.kind == "service":
+                ids = self._context.instance_ids(step, machine)
+                verdict = self._fleet.lead.verdict(step.name, step.versions[machine], ids)
+                if verdict.state == "rejected":
+                    return f"Its version gets no calls. See 'waypost describe {step.service}'."
+                if verdict.state in ("unknown", "unhealthy"):
+                    return verdict.why
+        return ""
+
+    def _report_kept(self, step: Step) -> None:
+        """Report that a program keeps its version, unless the step has changed some machine."""
+        if step.starts_replicas:
+            return
+
+        if step.name in self.restarts:
+            report_step(self._reporter, step, "restarted", " ".join(self.restarts[step.name]))
+        else:
+            report_unchanged(self._reporter, step)
+
+    def _report_unhealthy(self, step: Step, why: str) -> None:
+        log = self._context.logs_command(step.name)
+        report_step(self._reporter, step, "not healthy", f"{why} Log: {log}")
+
+
+def _waiting_text(step: Step, machines: Iterable[str]) -> str:
+    if step.stops_first:
+        return f"It starts on {', '.join(machines)} once the old version has stopped."
+    return f"It is starting on {', '.join(machines)}."
 
 
 def _without_earlier_rollout(verdict: Verdict) -> Verdict:

@@ -1,18 +1,9 @@
-"""Reads an application's record for a deploy. This module performs no I/O.
+"""Reads, repairs and shortens an application's record. This module performs no I/O.
 
-The *record* is the registry's account of an application's deploys. Each machine with a node keeps a
-*copy* of it. A *release* is a folder, whose *revision* grows when a deploy finds its files changed.
-A release is *accepted* once a deploy of it has succeeded.
+Each machine with a node keeps a copy of the record, which repairs one that is lost or out of date.
 
-A *one-time job*, such as a migration, runs once for each *key*, which is its version or else the
-release folder. ``record.successes[job][key]`` lists the machines on which it has succeeded.
-
-Keeps an application's record small enough for the registry. This module performs no I/O.
-
-The *record* is the registry's account of an application's deploys. Its lists and dictionaries have
-their oldest items first, so those are forgotten first. A *release* is a folder, which is *accepted*
-once a deploy of it has succeeded. ``record.successes[job][key]`` lists the machines on which a job
-has succeeded, where the key is the job's version or else the release folder.
+The record must stay small enough for the registry. Its lists and dictionaries have their oldest
+items first, so ``bounded`` forgets those first.
 """
 
 import secrets
@@ -123,7 +114,6 @@ def _is_folder(key: str) -> bool:
 
 
 def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:
-    """Return the last ``count`` items of a dictionary."""
     return dict(list(values.items())[-count:])
 
 

@@ -1,28 +1,12 @@
 """Writes an application's record during a deploy, to the registry and to the machines with a node.
 
-The *record* says which version of each program may run on which machine. Running programs compare
-themselves with it, and stop if a later deploy has replaced or moved them.
-
 A deploy changes a machine first, and the record afterwards. If the power fails in between, the
 program is newer than the record, and therefore keeps running. Only a program with data is handled
 the other way round: the record forbids it on its old machines before it starts on a new one.
 
-Terms:
-
-- A machine has *accepted* a version once a deploy has found it healthy there. A whole release is
-  accepted once a deploy of it has succeeded.
-- A *placement* says which version of a program a machine runs. It is *retired* when the program
-  must stop there, and *forgotten* when the machine has uninstalled the program.
-- A *departure* tells the registry to revoke the token of a program on a machine.
-- A machine is *absent* if the record has it, but this deploy leaves it out.
-
-Computes the changes to one program's entry in an application's record.
-
-The *record* is the registry's account of the application's deploys. A *placement* says which
-version of a program a machine runs. It is in the program's ``machines`` while the program should
-run there, and in ``retired`` while the program must not run there but may still be installed.
-
-Each function returns a changed copy of the entry.
+A placement is in its program's ``machines`` while the program should run there. It is *retired*
+when the program must stop there, and *forgotten* once the machine has uninstalled the program. A
+*departure* tells the registry to revoke the token of a program on a machine.
 """
 
 import itertools
@@ -48,114 +32,6 @@ from waypost._protocol.native.applications import (
 from waypost._protocol.native.commands import PutApplication
 from waypost._protocol.versioned import as_of
 from waypost.errors import WaypostError
-
-
-def placed(
-    program: RecordedProgram,
-    step: Step,
-    machine: str,
-    accepted: AcceptedVersion,
-    survey: Survey,
-    deploy: int,
-) -> RecordedProgram:
-    """Place a version on a machine, and make it the latest one in the program's history.
-
-    Args:
-        program: The program's entry.
-        step: How the current deploy changes the program.
-        machine: The machine's host name.
-        accepted: The version that the machine runs, which is the old one or the step's new one.
-        survey: The machine's survey.
-        deploy: The number of the current deploy.
-    """
-    before = program.machines.get(machine) or program.retired.get(machine)
-    placement = Placement(
-        version=accepted.version,
-        folder=accepted.folder,
-        replicas=accepted.replicas,
-        build=accepted.build,
-        deploy=deploy,
-        # A machine that has got a node keeps the tokens that it had obtained without one.
-        holder=survey.token_holder or (before.holder if before else ""),
-        machine_id=survey.machine_id,
-        former_names=before.former_names if before else (),
-    )
-    history = program.history
-    if accepted.replicas:  # A version that has only been paused must still pass a canary.
-        history = *(version for version in history if version != accepted.version), accepted.version
-
-    keeps_data_here = accepted.has_data and step.has_data
-    data = {*program.data, machine} if keeps_data_here else program.data
-
-    volumes = dict(program.volumes)
-    if step.volumes and accepted.version == step.versions.get(machine):
-        volumes[machine] = step.volumes
-
-    return replace(
-        program,
-        service=step.service,
-        kind=step.kind,
-        is_scheduled=step.spec is not None and step.spec.is_scheduled,
-        machines=program.machines | {machine: placement},
-        retired=_without(program.retired, machine),
-        data=tuple(sorted(data)),
-        volumes=volumes,
-        history=history,
-    )
-
-
-def without_names(program: RecordedProgram, in_use: Collection[str]) -> RecordedProgram:
-    """Forget the former names that other machines have now."""
-    machines = dict[str, Placement]()
-    for machine, placement in program.machines.items():
-        names = tuple(name for name in placement.former_names if name not in in_use)
-        machines[machine] = replace(placement, former_names=names)
-    return replace(program, machines=machines)
-
-
-def on_trial(
-    program: RecordedProgram, step: Step, machine: str, survey: Survey, deploy: int
-) -> RecordedProgram:
-    """List a machine's trial as retired, which it must be unless the deploy lives to accept it."""
-    placement = Placement(
-        version=step.versions[machine],
-        folder=survey.folder,
-        replicas=survey.local[step.name].replicas,
-        build="",
-        deploy=deploy,
-        holder=survey.token_holder,
-        machine_id=survey.machine_id,
-    )
-    return replace(program, retired=program.retired | {machine: placement})
-
-
-def retired(program: RecordedProgram, machine: str) -> RecordedProgram:
-    """Move a machine's placement to the end of ``retired``."""
-    return replace(
-        program,
-        machines=_without(program.machines, machine),
-        retired=_without(program.retired, machine) | {machine: program.machines[machine]},
-    )
-
-
-def forgotten(program: RecordedProgram, machine: str) -> RecordedProgram:
-    """Remove a machine's placement, whether it is current or retired."""
-    return replace(
-        program,
-        machines=_without(program.machines, machine),
-        retired=_without(program.retired, machine),
-    )
-
-
-def with_new_storage(program: RecordedProgram, step: Step) -> RecordedProgram:
-    """List only the step's new machines as those that have the program's data and volumes."""
-    data = tuple(sorted(step.versions)) if step.has_data else ()
-    volumes = dict.fromkeys(step.versions, step.volumes) if step.volumes else {}
-    return replace(program, data=data, volumes=volumes)
-
-
-def _without(placements: dict[str, Placement], machine: str) -> dict[str, Placement]:
-    return {name: placement for name, placement in placements.items() if name != machine}
 
 
 class RecordWriter:
@@ -311,7 +187,7 @@ class RecordWriter:
             for machine in machines:
                 if machine not in known:
                     survey = self._fleet.surveys[machine]
-                    program = on_trial(program, step, machine, survey, self.number)
+                    program = _on_trial(program, step, machine, survey, self.number)
                     has_changed = True
             self._set_program(step.name, program)
 
@@ -327,7 +203,6 @@ class RecordWriter:
         self._write()
 
     def reject(self, name: str, version: str) -> None:
-        """Record that the registry has rejected a version of a service."""
         rejections = dict(self.record.rejections)
         earlier = rejections.pop(name, ())  # The service moves to the end, as the latest one.
         rejections[name] = (*earlier, version)
@@ -360,10 +235,10 @@ class RecordWriter:
         for machine, placement in (program.retired | program.machines).items():
             has_left = machine in self._fleet.machines and machine not in step.versions
             if has_left:
-                self._set_program(step.name, forgotten(self._program(step.name), machine))
+                self._set_program(step.name, _forgotten(self._program(step.name), machine))
                 self._queue_departure(step.name, machine, placement)
 
-        self._set_program(step.name, with_new_storage(self._program(step.name), step))
+        self._set_program(step.name, _with_new_storage(self._program(step.name), step))
 
         if bounded(self.record) != before:
             self._write()
@@ -383,11 +258,10 @@ class RecordWriter:
         return self._program(step.name)
 
     def _place(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
-        """Record that a machine runs a version."""
         program = self._ensure_program(step)
         survey = self._fleet.surveys[machine]
-        program = placed(program, step, machine, accepted, survey, self.number)
-        self._set_program(step.name, without_names(program, self._fleet.machines))
+        program = _placed(program, step, machine, accepted, survey, self.number)
+        self._set_program(step.name, _without_names(program, self._fleet.machines))
 
     def _note_acceptance(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
         before = self._ensure_program(step).machines.get(machine)
@@ -427,7 +301,7 @@ class RecordWriter:
         """Retire some placements. An absent machine that has stopped also loses its token."""
         for machine in machines:
             placement = self._program(name).machines[machine]
-            self._set_program(name, retired(self._program(name), machine))
+            self._set_program(name, _retired(self._program(name), machine))
 
             if machine not in self._fleet.machines and machine not in self.stopping:
                 self._queue_departure(name, machine, placement)
@@ -493,3 +367,105 @@ def _longest_stop_ms(fleet: Fleet) -> int:
     for survey in fleet.surveys.values():
         stops_s += [local.stop_s for local in survey.local.values()]
     return round(max(stops_s) * 1000)
+
+
+# Each of these functions returns a changed copy of one program's entry in the record.
+
+
+def _placed(
+    program: RecordedProgram,
+    step: Step,
+    machine: str,
+    accepted: AcceptedVersion,
+    survey: Survey,
+    deploy: int,
+) -> RecordedProgram:
+    """Place the old version or the step's new one, and make it the latest in the history."""
+    before = program.machines.get(machine) or program.retired.get(machine)
+    placement = Placement(
+        version=accepted.version,
+        folder=accepted.folder,
+        replicas=accepted.replicas,
+        build=accepted.build,
+        deploy=deploy,
+        # A machine that has got a node keeps the tokens that it had obtained without one.
+        holder=survey.token_holder or (before.holder if before else ""),
+        machine_id=survey.machine_id,
+        former_names=before.former_names if before else (),
+    )
+    history = program.history
+    if accepted.replicas:  # A version that has only been paused must still pass a canary.
+        history = *(version for version in history if version != accepted.version), accepted.version
+
+    keeps_data_here = accepted.has_data and step.has_data
+    data = {*program.data, machine} if keeps_data_here else program.data
+
+    volumes = dict(program.volumes)
+    if step.volumes and accepted.version == step.versions.get(machine):
+        volumes[machine] = step.volumes
+
+    return replace(
+        program,
+        service=step.service,
+        kind=step.kind,
+        is_scheduled=step.spec is not None and step.spec.is_scheduled,
+        machines=program.machines | {machine: placement},
+        retired=_without(program.retired, machine),
+        data=tuple(sorted(data)),
+        volumes=volumes,
+        history=history,
+    )
+
+
+def _without_names(program: RecordedProgram, in_use: Collection[str]) -> RecordedProgram:
+    """Forget the former names that other machines have now."""
+    machines = dict[str, Placement]()
+    for machine, placement in program.machines.items():
+        names = tuple(name for name in placement.former_names if name not in in_use)
+        machines[machine] = replace(placement, former_names=names)
+    return replace(program, machines=machines)
+
+
+def _on_trial(
+    program: RecordedProgram, step: Step, machine: str, survey: Survey, deploy: int
+) -> RecordedProgram:
+    """List a machine's trial as retired, which it must be unless the deploy lives to accept it."""
+    placement = Placement(
+        version=step.versions[machine],
+        folder=survey.folder,
+        replicas=survey.local[step.name].replicas,
+        build="",
+        deploy=deploy,
+        holder=survey.token_holder,
+        machine_id=survey.machine_id,
+    )
+    return replace(program, retired=program.retired | {machine: placement})
+
+
+def _retired(program: RecordedProgram, machine: str) -> RecordedProgram:
+    """Move a machine's placement to the end of ``retired``."""
+    return replace(
+        program,
+        machines=_without(program.machines, machine),
+        retired=_without(program.retired, machine) | {machine: program.machines[machine]},
+    )
+
+
+def _forgotten(program: RecordedProgram, machine: str) -> RecordedProgram:
+    """Remove a machine's placement, whether it is current or retired."""
+    return replace(
+        program,
+        machines=_without(program.machines, machine),
+        retired=_without(program.retired, machine),
+    )
+
+
+def _with_new_storage(program: RecordedProgram, step: Step) -> RecordedProgram:
+    """List only the step's new machines as those that have the program's data and volumes."""
+    data = tuple(sorted(step.versions)) if step.has_data else ()
+    volumes = dict.fromkeys(step.versions, step.volumes) if step.volumes else {}
+    return replace(program, data=data, volumes=volumes)
+
+
+def _without(placements: dict[str, Placement], machine: str) -> dict[str, Placement]:
+    return {name: placement for name, placement in placements.items() if name != machine}

@@ -1,13 +1,8 @@
-"""Refuses a deploy, a restart or a removal that the user cannot have meant. This performs no I/O.
+"""Refuses a deploy, a restart or a removal that the user cannot have meant.
 
-The checks compare the release folder that the user has named with the application's *record*, which
-is the registry's history of its deploys.
-
-Checks that a deploy leaves out no machine by mistake.
-
-A machine is *absent* if the application's record gives it programs, but it is not in this deploy.
-That is expected for a machine that is lost. If its programs still run, the user has probably
-forgotten it, and must confirm with ``--without`` that they should stop.
+Most checks compare the user's folder with the application's record. Only ``check_absent_machines``
+performs I/O. A lost machine is expected to be absent. If its programs still run, the user has
+probably forgotten it, and must confirm with ``--without`` that they should stop.
 """
 
 import posixpath

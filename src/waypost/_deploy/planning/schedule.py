@@ -16,7 +16,7 @@ _T = TypeVar("_T")
 GATHER: Final = "gather"
 """A step yields this to continue without a pause, once the other steps have had their turn.
 
-The steps that gather in the same turn are a *wave*, and can share a slow request to a machine.
+The steps that gather in the same turn form a wave, and can share a slow request to a machine.
 """
 
 Waiting: TypeAlias = Generator[Literal["gather"] | None, None, _T]

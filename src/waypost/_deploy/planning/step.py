@@ -1,13 +1,13 @@
-"""The description of how a deploy changes one program on all machines.
+"""How a deploy changes one program on all machines, and the order of these steps.
 
-A program is a service, a worker or a job. A job without a schedule is a *one-time job*, which the
-deploy itself runs. A *canary* is a new version of a service that the registry compares with the old
-version before accepting it.
+A ``Step`` has the installed (``old``) and the wanted version (``versions``) for each machine, and
+groups the machines as follows:
 
-Orders the steps of a deploy, each of which changes one program on all machines.
-
-A program's *prerequisites* are the services that it calls and the jobs that must run before it. A
-step without a ``spec`` removes its program, and a step without ``old`` adds a program.
+- ``changing``: They start new replicas, in ``batches`` that follow each other.
+- ``unchanged``: They already have the wanted version.
+- ``paused``: They get the wanted version without replicas. Those in ``pausing`` lack that so far.
+- ``leaving``: They have the program, but must lose it.
+- ``superseded``: They have the program installed, but an earlier deploy has stopped it there.
 """
 
 from collections.abc import Iterable, Mapping
@@ -19,7 +19,7 @@ from waypost._deploy.messages import AcceptedVersion, ProgramSpec
 
 
 class Step(NamedTuple):
-    """The change of one program on all machines. Machines are identified by their host names."""
+    """Machines are identified by their host names. A step without ``old`` adds its program."""
 
     name: str
     """The program's name within its application, such as "api"."""
@@ -29,13 +29,9 @@ class Step(NamedTuple):
     spec: ProgramSpec | None
     """The program in the file, or None if it is to be removed."""
     old: dict[str, AcceptedVersion]
-    """The version that each machine has accepted before this deploy."""
     superseded: list[str]
-    """The machines in ``old`` on which an earlier deploy has stopped the program."""
     leaving: list[str]
-    """The machines from which the program is removed."""
     versions: dict[str, str]
-    """The version that each of its machines should have."""
     batches: list[list[str]]
     """The machines that change. Those of one batch start their replicas together."""
     paused: tuple[str, ...] = ()
@@ -66,7 +62,6 @@ class Step(NamedTuple):
 
     @property
     def changing(self) -> list[str]:
-        """The machines of all batches."""
         machines = list[str]()
         for batch in self.batches:
             machines += batch
@@ -74,7 +69,6 @@ class Step(NamedTuple):
 
     @property
     def unchanged(self) -> list[str]:
-        """The machines that already run the right version."""
         others = *self.changing, *self.paused
         return [machine for machine in self.versions if machine not in others]
 
@@ -117,7 +111,6 @@ class Step(NamedTuple):
 
     @property
     def runs_once(self) -> bool:
-        """Whether the deploy itself runs the program to its end."""
         return self.spec is not None and self.spec.runs_once
 
     @property
@@ -140,7 +133,6 @@ class Step(NamedTuple):
 
     @property
     def old_prerequisites(self) -> list[str]:
-        """The prerequisites of the versions in ``old``."""
         names = list[str]()
         for accepted in self.old.values():
             names += accepted.prerequisites

@@ -4,8 +4,7 @@ A version's name is a label and a hash, as in "r2-67607c". A machine starts a pr
 that name changes. The hash covers the program's definition, but not its code, because each machine
 may have built its own. Changed code is noticed in one of two ways:
 
-- Normally, the definition includes the release folder, and the hash includes that folder's
-  *revision*, which grows when a deploy finds its files changed.
+- Normally, the definition includes the release folder, and the hash includes its revision.
 - A program is *pinned* if the application's file sets its ``version``. It then keeps running from
   its old folder when a new release arrives. If the files in that old folder change, the deploy
   counts a *relocation*, and the hash includes that count instead of the revision.

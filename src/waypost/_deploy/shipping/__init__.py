@@ -1,14 +1,11 @@
 """The step before a deploy with ``--from``, which puts a release and its variables on the machines.
 
-These modules run in the user's command:
+``Shipment`` in ``shipment`` runs in the user's command, and sends requests to each machine's
+``Receiver`` (``receiver``), which runs as root:
 
-- ``shipment`` runs the step, and then the usual deploy.
-- ``selection`` chooses the project's files with the help of ``git``, and ``copying`` sends them.
-
-These run as root on each machine:
-
-- ``receiver`` serves the command's requests.
-- ``releases`` creates and deletes the release folders, and ``build`` runs the build in one.
-
-Both sides use ``variables``, which decides which variables a machine needs.
+1. ``variables`` decides which variables each machine gets.
+2. ``selection`` chooses and hashes the project's files, which gives the release its name.
+3. ``copying`` sends the files that a machine lacks, where ``releases`` puts them into a new folder.
+4. ``build`` runs the file's build command in that folder.
+5. The usual deploy runs on the folder, and the machines then delete their old releases.
 """

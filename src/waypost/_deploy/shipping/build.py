@@ -105,8 +105,7 @@ def end_leftover(root: Path, source: str) -> None:
 
 
 def delete_cache(root: Path, source: str) -> None:
-    # Unlike shutil.rmtree, rm copes with any depth.
-    host.run("rm", "-rf", "--one-file-system", "--", _cache_of(root, source))
+    host.delete_tree(_cache_of(root, source))
 
 
 class Build:

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from waypost._deploy.manifests import shown_path
 from waypost._os.terminal import sentence, visible
 from waypost.errors import Invalid
 
@@ -48,12 +49,13 @@ def listing_of(folder: Path) -> Listing:
         fields, _, path = line.partition(b"\t")
         if not fields.endswith(b" 0"):
             raise Invalid(
-                f"{_shown(folder, path)} has a merge conflict. Resolve it, and run 'git add'."
+                f"{shown_path(folder / os.fsdecode(path))} has a merge conflict. Resolve it, and "
+                "run 'git add'."
             )
         if fields.startswith(b"S") and not os.path.lexists(folder / os.fsdecode(path)):
             raise Invalid(
-                f"{_shown(folder, path)} is not checked out, so the release would lack it. Run "
-                "'git sparse-checkout disable', or deploy from a full clone."
+                f"{shown_path(folder / os.fsdecode(path))} is not checked out, so the release "
+                "would lack it. Run 'git sparse-checkout disable', or deploy from a full clone."
             )
         (submodules if fields[2:8] == _SUBMODULE_MODE else tracked).append(path)
 
@@ -99,7 +101,7 @@ def _run(
     """Run Git, or raise ``Invalid``. With ``may_say_no``, the exit code 1 is an answer."""
     variables = {name: text for name, text in os.environ.items() if name not in _LOCATING_VARIABLES}
     variables |= {"GIT_DISCOVERY_ACROSS_FILESYSTEM": "1", "GIT_OPTIONAL_LOCKS": "0"}
-    problem = f"{_shown(folder)} is in a Git repository, but"
+    problem = f"{shown_path(folder)} is in a Git repository, but"
 
     try:
         done = subprocess.run(
@@ -120,7 +122,3 @@ def _run(
         said = visible(" ".join(os.fsdecode(done.stderr).split()).removeprefix("fatal: "))
         raise Invalid(f"{problem} git fails: {sentence(said)} Make 'git status' work there.")
     return done
-
-
-def _shown(folder: Path, path: bytes = b"") -> str:
-    return visible(str(folder / os.fsdecode(path)))

@@ -14,7 +14,7 @@ from waypost._application.programs import Shipped
 from waypost._application.release_keys import BUILD_VARIABLES
 from waypost._application.variables import SHIPPED_ENV_FILE, env_file_name, expanded
 from waypost._client.admin import read_application
-from waypost._consensus.storage.files import create_directory, sync_to_disk
+from waypost._consensus.storage.files import sync_to_disk
 from waypost._deploy import systemd_host
 from waypost._deploy.on_machine import registry_client
 from waypost._deploy.on_machine.machine import TOKEN_FILE, VERSION_KEY_PURPOSE, Machine
@@ -114,7 +114,7 @@ class Receiver(Machine):
         """Store the command that has begun, or forget it."""
         file = self._unfinished_file
         if unfinished is not None:
-            self._create_state_directory()
+            self._state.create_private_directory()
             systemd_host.write_file(file, msgspec.json.encode(unfinished), 0o600)
         elif file.exists():
             file.unlink()
@@ -171,7 +171,7 @@ class Receiver(Machine):
 
     def store_variables(self, file_hash: str) -> None:
         """Store the chosen variables, which are in force once the record has their hash."""
-        self._create_state_directory()
+        self._state.create_private_directory()
         self._shares.store(file_hash, self._share)
 
     def keep_variables(self, file_hashes: list[str]) -> None:
@@ -226,10 +226,6 @@ class Receiver(Machine):
     def _set_built(self, *, is_built: bool) -> None:
         assert self._shipped is not None
         self._shipped = msgspec.structs.replace(self._shipped, is_built=is_built)
-
-    def _create_state_directory(self) -> None:
-        for directory in self._state.directory.parent, self._state.directory:
-            create_directory(directory)
 
     def _stored_share(self, in_force: str) -> Share:
         if not in_force:

@@ -151,7 +151,8 @@ class Releases:
             raise Rejected(f"The copy of {folder} has not finished. Run the command again.")
 
         with self._undoing_on_error(name):
-            # The deploy would act as root on a file that the user has never seen.
+            # The deploy would act as root on a file that the user has never seen. ``Build`` has
+            # compared where the file leads, but not whether its links pass outside the release.
             if _configuration_in(folder) != copy.configuration:
                 raise Rejected(f"The build has changed {DEFAULT_FILE}. Make it leave that file.")
 
@@ -166,8 +167,8 @@ class Releases:
         self._new_name = ""
 
     def _create_directories(self) -> None:
-        for directory in self._state.directory.parent, self._state.directory, self._claims:
-            create_directory(directory)
+        self._state.create_private_directory()
+        create_directory(self._claims)
 
         create_directory(self._directory.parent, 0o755)
         create_directory(self._directory)
@@ -241,8 +242,7 @@ class Releases:
             self._store_claim(name, msgspec.structs.replace(claim, is_complete=False))
 
         if os.path.lexists(folder):
-            # Unlike shutil.rmtree, rm copes with any depth.
-            host.run("rm", "--recursive", "--force", "--one-file-system", "--", str(folder))
+            host.delete_tree(folder)
         if self._directory.exists():
             host.run("sync", str(self._directory))  # The folder must not outlive its claim.
         self._file_of(name).unlink()

@@ -19,10 +19,9 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 
 from waypost._application.files import DEFAULT_FILE
-from waypost._deploy.manifests import LINK_PREFIX
+from waypost._deploy.manifests import LINK_PREFIX, shown_path
 from waypost._deploy.shipping import git
 from waypost._deploy.shipping.git import origin_of
-from waypost._os.terminal import visible
 from waypost.errors import Invalid
 
 __all__ = ["File", "Selection", "origin_of", "select"]
@@ -75,7 +74,7 @@ class Selection(NamedTuple):
         """Return what the command prints. The lines have no control characters."""
         count = f"{len(self.files):,} file{'' if len(self.files) == 1 else 's'}"
         size = _size_text(sum(file.size for file in self.files))
-        origin = f"commit {self.commit}" if self.commit else visible(str(self.folder))
+        origin = f"commit {self.commit}" if self.commit else shown_path(self.folder)
         return [f"The release has {count} ({size}) from {origin}.", *self.notes]
 
 
@@ -103,7 +102,7 @@ def select(
     try:
         return selector.select([os.fsencode(path) for path in include])
     except OSError as error:
-        path = _shown(os.fsencode(error.filename or folder))
+        path = shown_path(os.fsencode(error.filename or folder))
         raise Invalid(
             f"Cannot read {path} ({error.strerror}). Make it readable, or keep it out of the "
             "release."
@@ -147,7 +146,7 @@ class _Selector:
         self._untracked = list[bytes]()
         """The files that are sent only because Git does not ignore them."""
         self._is_real_folder = {b"": True}
-        self._folder_verdicts = dict[bytes, tuple[bytes, _Reason] | None]()
+        self._left_out_folders = dict[bytes, tuple[bytes, _Reason] | None]()
         self._notes = list[str]()
 
     def select(self, include: Sequence[bytes]) -> Selection:
@@ -160,8 +159,8 @@ class _Selector:
             self._add(main_file, main_status)
         if main_status is None or main_file not in self._files:
             raise Invalid(
-                f"{_shown(self._root + main_file)} is missing, or is also the --env-file. Pass the "
-                f"folder with {DEFAULT_FILE} to --from, and another file to --env-file."
+                f"{shown_path(self._root + main_file)} is missing, or is also the --env-file. "
+                f"Pass the folder with {DEFAULT_FILE} to --from, and another file to --env-file."
             )
         if _is_private(main_status.st_mode) and not (has_found_others or is_tracked):
             self._refuse_private_files(include)
@@ -188,8 +187,8 @@ class _Selector:
 
             if self._status(b".gitignore"):
                 raise Invalid(
-                    f"The Git repository around {_shown(self._root)} ignores all of it, so its own "
-                    ".gitignore has no effect. Run 'git init' in the folder."
+                    f"The Git repository around {shown_path(self._root)} ignores all of it, so "
+                    "its own .gitignore has no effect. Run 'git init' in the folder."
                 )
             self._notes.append("Git ignores the whole folder, so it is sent as if outside Git.")
 
@@ -212,9 +211,9 @@ class _Selector:
             if status is None or _BYTECODE_FOLDER in name.split(b"/"):
                 continue
 
-            if verdict := self._verdict_on_folder(prefix, name.removesuffix(b"/")):
+            if left_out := self._left_out_folder(prefix, name.removesuffix(b"/")):
                 # A private folder may also have tracked files, so it is not left out as a whole.
-                folder, reason = verdict
+                folder, reason = left_out
                 self._left_out[folder + b"/" if reason == "name" else path] = reason
             elif not self._leaves_out(path, status, _Rule()):
                 self._add_untracked(path, status)
@@ -235,26 +234,26 @@ class _Selector:
 
         if not self._status(path + b"/.git"):
             raise Invalid(
-                f"The submodule {_shown(path)} is not checked out, so the release would lack it. "
-                "Run 'git submodule update --init --recursive'."
+                f"The submodule {shown_path(path)} is not checked out, so the release would lack "
+                "it. Run 'git submodule update --init --recursive'."
             )
         self._add_repository(path)
 
     def _add_repository(self, path: bytes) -> None:
         self._add_listing(path + b"/", git.listing_of(self._folder / os.fsdecode(path)))
 
-    def _verdict_on_folder(self, prefix: bytes, name: bytes) -> tuple[bytes, _Reason] | None:
+    def _left_out_folder(self, prefix: bytes, name: bytes) -> tuple[bytes, _Reason] | None:
         """Return the outermost folder between a repository and its file that is left out."""
         parent = name.rpartition(b"/")[0]
         if not parent:
             return None
 
         folder = prefix + parent
-        if folder not in self._folder_verdicts:
+        if folder not in self._left_out_folders:
             reason = _Rule().reason_against(folder, os.lstat(self._root + folder).st_mode)
             own = (folder, reason) if reason else None
-            self._folder_verdicts[folder] = self._verdict_on_folder(prefix, parent) or own
-        return self._folder_verdicts[folder]
+            self._left_out_folders[folder] = self._left_out_folder(prefix, parent) or own
+        return self._left_out_folders[folder]
 
     def _add_tree(self, top: bytes, rule: _Rule, *, asks_git: bool) -> None:
         """Add the files below a folder. ``top`` is empty or ends with "/".
@@ -281,7 +280,7 @@ class _Selector:
                     waiting.append(path + b"/")
 
     def _add_included(self, path: bytes) -> None:
-        problem = f"{DEFAULT_FILE}: include: {_shown(path)}"
+        problem = f"{DEFAULT_FILE}: include: {shown_path(path)}"
         status = self._status(path)
         if status is None:
             if os.path.lexists(self._root + path):
@@ -401,7 +400,7 @@ class _Selector:
         Other links may dangle, because the build may create their targets.
         """
         for path, target in sorted(self._targets.items()):
-            problem = f"The link {_shown(path)} -> {_shown(target)}"
+            problem = f"The link {shown_path(path)} -> {shown_path(target)}"
             end = end_of_link(path, self._targets.get)
             if end is None:
                 raise Invalid(
@@ -411,7 +410,8 @@ class _Selector:
 
             if path in named and not any((sent + b"/").startswith(end) for sent in self._files):
                 raise Invalid(
-                    f"{problem} leads to nothing that is sent. Add {_shown(end[:-1])} to include."
+                    f"{problem} leads to nothing that is sent. Add {shown_path(end[:-1])} to "
+                    "include."
                 )
 
     def _fix_for_link(self, path: bytes, named: Sequence[bytes]) -> str:
@@ -448,7 +448,7 @@ def _inodes_of(env_file: Path) -> set[tuple[int, int]]:
     try:
         statuses = env_file.lstat(), env_file.stat()
     except OSError as error:
-        name = visible(str(env_file))
+        name = shown_path(env_file)
         raise Invalid(f"Cannot read {name} ({error.strerror}). Check --env-file.") from None
     return {(status.st_dev, status.st_ino) for status in statuses}
 
@@ -484,7 +484,7 @@ def end_of_link(link: bytes, target_of: Callable[[bytes], bytes | None]) -> byte
 def _names_text(paths: Collection[bytes]) -> str:
     """List some paths. The outermost come first, so that a large folder hides no stray file."""
     ordered = sorted(paths, key=lambda path: (path.count(b"/", 0, -1), path))
-    text = ", ".join(map(_shown, ordered[:_NAMES_SHOWN_MAX]))
+    text = ", ".join(map(shown_path, ordered[:_NAMES_SHOWN_MAX]))
     further = len(paths) - _NAMES_SHOWN_MAX
     return f"{text} and {further:,} more" if further > 0 else text
 
@@ -494,7 +494,3 @@ def _size_text(byte_count: int) -> str:
         if byte_count >> shift:
             return f"{byte_count / (1 << shift):.1f} {unit}"
     return f"{byte_count} B"
-
-
-def _shown(path: bytes) -> str:
-    return visible(os.fsdecode(path))
