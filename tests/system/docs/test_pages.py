@@ -14,6 +14,7 @@ from tests.system.docs.runner import blocks_of, run_page
 
 ELSEWHERE = {
     "README.md": "tests/system/platforms/test_laptop.py",
+    "README.zh.md": "tests/system/docs/test_readme.py",
     "docs/integrations/etcd.md": "tests/system/etcd/test_page.py",
     "docs/integrations/http.md": "tests/system/api/test_rest_docs.py",
     "docs/integrations/python-client.md": "tests/system/client/test_page.py",
