@@ -1,7 +1,6 @@
-"""Construct the features of a node, and pass each of them its dependencies.
+"""Construct the features of a node, pass each its dependencies, and attach it to the node.
 
-A *feature* is a part of the server that is built on the registry, such as health checks or
-rollouts. See the package ``features``.
+The node runs its callbacks, and lists its problems, in the order of the ``attach`` calls.
 """
 
 from collections.abc import Callable
@@ -68,39 +67,54 @@ def build_features(
         The features. Health checks run once ``check_runner`` has been started.
     """
     node = registry.node
-    peers = registry.node.peers
 
     probes = Probes(dialer, Scripts() if node.settings.runs_scripts else None)
-    check_runner = CheckRunner(node, peers, probes, files=registry.files.max)
+    check_runner = CheckRunner(node, probes, files=registry.files.max)
     checks = CheckOperations(registry, check_runner, dialer.policy)
     reachability = Reachability(dialer)
-    # A feature that no other code calls needs no name. Its constructor adds its callbacks.
-    SilentPorts(node, reachability)
-    ExpiredPorts(registry, reachability)
-    TakeoverGuard(registry, dialer.policy)
-    issuers = TrustedIssuers(node)
-    identities = IdentityOperations(registry, peers, issuers)
-    protection = ServiceProtection(registry)
+    check_runner.attach(node.peers)
+    SilentPorts(node, reachability).attach()
+    ExpiredPorts(registry, reachability).attach()
+    TakeoverGuard(registry, dialer.policy).attach()
 
-    routing = RoutingOperations(registry)
-    load_rounds = LoadRounds(peers, lambda: node.catalog)
-    traffic = Traffic(
-        lambda: node.catalog, node.clock, node.wall_ms, peers, lambda: node.is_cut_off
-    )
+    issuers = TrustedIssuers(node)
+    identities = IdentityOperations(registry, issuers)
+    protection = ServiceProtection(registry)
+    issuers.attach()
+    identities.attach()
+    protection.attach()
+
+    load_rounds = LoadRounds(lambda: node.catalog)
+    traffic = Traffic(lambda: node.catalog, node.clock, node.wall_ms, lambda: node.is_cut_off)
     addresses = AddressIndexes(lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock()))
+    load_rounds.attach(node.peers)
+    traffic.attach(node.peers)
     node.on_tick.extend((traffic.tick, addresses.tick))
     node.on_stop.extend((load_rounds.close, traffic.close))
-    webhooks = Webhooks(probes, dialer)
-    controller = RolloutController(node, routing, traffic, webhooks)
-    registry.metrics.add(Notifications(node, controller, webhooks).metrics)
-    survey = RolloutSurvey(node, controller)
 
-    RefusedLogins(registry, issuers)
+    routing = RoutingOperations(registry)
+    webhooks = Webhooks(probes, dialer)
+    controller = RolloutController(node, routing, webhooks)
+    notifications = Notifications(node, controller, webhooks)
+    controller.attach(traffic)
+    notifications.attach()
+    registry.metrics.add(notifications.metrics)
+
+    RefusedLogins(registry).attach(issuers)
+
+    survey = RolloutSurvey(node, controller)
     faults = CallFaults(node, reachability, traffic)
     standings = Standings(node)
+    faults.attach()
+    standings.attach()
     diagnostics = _build_diagnostics(
         registry, traffic, survey, faults, protection, standings, backup_schedule
     )
+    diagnostics.attach()
+
+    workload_logins = WorkloadLogins(registry, issuers)
+    workload_logins.attach()
+
     return Features(
         registry=registry,
         config=config,
@@ -115,7 +129,7 @@ def build_features(
         ),
         protection=protection,
         logins=Logins(registry),
-        workload_logins=WorkloadLogins(registry, issuers),
+        workload_logins=workload_logins,
         routing=routing,
         rollouts=RolloutOperations(node, routing, controller, webhooks),
         traffic=traffic,
@@ -142,12 +156,16 @@ def _build_diagnostics(
     node = registry.node
     missing = MissingServices(node, registry.unfiltered, traffic)
     states = ServiceStates(node, missing, traffic, faults)
-    standings.on_failed_start.append(states.losses.failed_starts.add)
     monitor = Monitor(node, missing, traffic, survey, states, standings.has_lost_paths)
-
     disk = DiskSpace(node)
-    reports = NodeReports(node, node.peers, disk, backup_schedule)
+    reports = NodeReports(node, disk, backup_schedule)
 
+    missing.attach()
+    states.attach()
+    standings.on_failed_start.append(states.losses.failed_starts.add)
+    monitor.attach()
+    disk.attach()
+    reports.attach()
     registry.metrics.add(disk.metrics)
     registry.metrics.add(monitor.agents.metrics)
     registry.metrics.add(lambda: metrics_of(registry))

@@ -16,7 +16,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.checks.assignment import (
     at_instance_host,
-    owner_of,
+    member_for,
     required_node,
     seed_of,
 )
@@ -101,11 +101,11 @@ def test_only_loopback_targets_require_a_specific_node(
 
 def test_checks_spread_evenly_and_only_a_lost_members_move() -> None:
     seeds = [seed_of("orders", f"i-{number}", "", "http") for number in range(9_000)]
-    before = [owner_of(seed, ["a", "b", "c"]) for seed in seeds]
-    after = [owner_of(seed, ["c", "a"]) for seed in seeds]
+    before = [member_for(seed, ["a", "b", "c"]) for seed in seeds]
+    after = [member_for(seed, ["c", "a"]) for seed in seeds]
 
     assert all(2_700 < count < 3_300 for count in Counter(before).values())
     moved = [b for a, b in zip(before, after, strict=True) if a == "b"]
     assert all(1_200 < count < 1_800 for count in Counter(moved).values())
     assert all(a == b for a, b in zip(before, after, strict=True) if a != "b")
-    assert owner_of(1, []) == ""
+    assert member_for(1, []) == ""

@@ -239,7 +239,7 @@ def test_departures_of_one_tenant_hide_none_of_another(monkeypatch: pytest.Monke
 def test_expired_jwts_of_one_rule_hide_none_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(refused_logins, "IDENTITIES_MAX", 16)
     node = Mock(clock=lambda: 0, catalog=Feed().catalog)
-    logins = refused_logins.RefusedLogins(Mock(node=node), Mock())
+    logins = refused_logins.RefusedLogins(Mock(node=node))
     for name in ("early@prod", *SUBJECTS, "late@prod"):
         logins._record(name)
 

@@ -1,6 +1,6 @@
-"""The features that are built on the registry, one module or package each.
+"""The *features*, which are built on the registry, one module or package each.
 
-A feature receives its dependencies in its constructor, and only ``wiring.build_features`` calls
-that constructor. The APIs reach the features through ``container.Features``. The registry never
-imports a feature, so a feature adds its own callbacks, problems, metrics and peer channels.
+``wiring.build_features`` constructs them, and the APIs reach them through ``container.Features``.
+The registry never imports a feature. A feature that needs the node's ticks, log entries, problems
+or peer channels adds its callbacks in ``attach``, which ``wiring`` calls. A constructor adds none.
 """

@@ -1,9 +1,4 @@
-"""Let an admin read and write the record of a deployed application.
-
-The record lists the application's programs. It is stored under the name of its *source*, which is
-the set of files that declares the application. An instance is *silent* while it does not renew its
-lease.
-"""
+"""Let an admin read and write the record of a deployed application, by its source name."""
 
 from typing import Final
 
@@ -27,8 +22,6 @@ A restore makes every instance silent, and a running provider returns within the
 
 
 class ApplicationOperations:
-    """The operations behind an ``APPLICATION`` request."""
-
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node

@@ -2,8 +2,6 @@
 
 The size limit of the key-value store is checked against the state that this node has applied.
 In-flight writes can exceed the limit, but only by the amount that admission control allows.
-
-The *principal* is the sender of the current request.
 """
 
 from bisect import bisect_right
@@ -84,8 +82,6 @@ class LockHolder(msgspec.Struct, frozen=True):
 
 
 class KeyOperations:
-    """The key-value operations that a node exposes to its APIs."""
-
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node
@@ -197,7 +193,6 @@ class KeyOperations:
     # Events
 
     async def fire(self, event: FireEvent) -> Revision:
-        """Publish an event."""
         if len(event.payload) > PAYLOAD_BYTES_MAX:
             raise Invalid(
                 f"The payload has {len(event.payload)} bytes, but the limit is "
@@ -307,7 +302,6 @@ def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:
 
 
 def _validate_operations(operations: list[Operation]) -> None:
-    """Raise ``Invalid`` if there are too many operations or any operation is too large."""
     if len(operations) > OPERATIONS_MAX:
         raise Invalid(
             f"The transaction has {len(operations)} operations, but the limit is "
@@ -321,7 +315,6 @@ def _validate_operations(operations: list[Operation]) -> None:
 
 
 def _validate_operation(operation: Operation) -> None:
-    """Raise ``Invalid`` if an operation exceeds a limit."""
     match operation:
         case PutKey() | CheckKey():
             _validate_key(operation.key)

@@ -1,11 +1,9 @@
 """Open, renew and close the lock sessions that hold locks on keys, as in Consul.
 
 A lock session ends when it is closed, when one of its health checks fails, or when its TTL passes
-without a renewal. The TTL is implemented by a *lease*, which is an ordinary registry session
-without a connection. The node that opened the lock session owns the lease and watches its deadline.
-Other nodes forward renewals to that node, and take the lease over if the node is lost.
-
-The *principal* is the sender of the current request.
+without a renewal. The TTL is the lease of an ordinary registry session without a connection. The
+node that opened the lock session watches the lease's deadline. Other nodes forward renewals to that
+node, and take the lease over if the node is lost.
 """
 
 import secrets
@@ -38,8 +36,6 @@ from waypost.model._limits import LOCK_SESSION_CHARS_MAX
 
 
 class LockSessionOperations:
-    """The operations on lock sessions that a node exposes to its APIs."""
-
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node
@@ -139,7 +135,7 @@ class LockSessionOperations:
         return lock_session
 
     async def _renew_lease(self, lock_session: LockSession) -> None:
-        """Renew a lease on this node or on its owner. If neither is possible, take it over."""
+        """Renew a lease here or on the node that watches it. Failing that, take it over."""
         node = self._node
         session_id = session_of(lock_session.id)
         owned = node.tracked_session(session_id)
@@ -176,7 +172,6 @@ class LockSessionOperations:
         self._node.track_session(session_id, attachment, lease_ms, lease_ms, None)
 
     def _require_open(self, lock_session_id: str) -> LockSession:
-        """Return a lock session, or raise ``UnknownLockSession``."""
         lock_session = self._registry.visible().catalog.lock_sessions.find(lock_session_id)
         if lock_session is None:
             raise UnknownLockSession(unknown_lock_session(lock_session_id).message)

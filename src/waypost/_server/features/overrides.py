@@ -71,8 +71,6 @@ _RESERVED_KEYS: Final = frozenset((AS_OF_KEY, MTLS_KEY, NACOS_NAME_KEY, NOTES_KE
 
 
 class OverrideOperations:
-    """The operations on overrides that all APIs share."""
-
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node

@@ -1,14 +1,12 @@
 """Tell deployed programs whether they must stop, and report their problems.
 
-Each deploy writes a *record* of its application into the registry. It also leaves a *confirmation*
-on each machine, which names the application, the program, the machine, the version and the deploy.
-A running program regularly sends its confirmation to the nodes. The response, its *standing*, says
-whether a later deploy has *superseded* the program, in which case the program stops.
+A running program regularly sends its confirmation to the nodes. The response, its standing, says
+whether a later deploy has superseded the program, in which case the program stops.
 
 Anyone may ask, because the token of a superseded program has usually ended. So that nobody can
-create false problems, the node reports a program only if the record also lists it as *retired*:
-that version may still be installed on that machine, but must not run. Only an admin can write a
-record.
+create false problems, the node reports a program only if the application's record also lists it as
+*retired*: that version may still be installed on that machine, but must not run. Only an admin can
+write a record.
 
 A request also names the volumes and temporary paths that the program has lost. Those, and a
 failed start, count only for a placed program, and only if the request has its token.
@@ -66,7 +64,6 @@ class _Stop(NamedTuple):
 
     confirmation: Confirmation
     supersession: Supersession
-    """The reason why the program must stop."""
     at_ns: int
 
 
@@ -80,8 +77,10 @@ class Standings:
         self._stops: dict[_Key, _Stop] = {}
         self._lost: dict[_Key, dict[str, int]] = {}
         """The time at which any replica of a program has last named each lost path."""
-        node.problems.add(self._stopped_programs, is_private=True)
-        node.problems.add(self._lost_mounts, is_private=True)
+
+    def attach(self) -> None:
+        self._node.problems.add(self._stopped_programs, is_private=True)
+        self._node.problems.add(self._lost_mounts, is_private=True)
 
     async def respond(self, request: StandingRequest) -> Standing:
         """Return a program's standing, and remember the program if it is to be reported."""

@@ -22,7 +22,11 @@ _HEADERS: Final = {"content-type": "application/json", "user-agent": "Waypost we
 
 
 class Webhooks:
-    """Sends requests to webhooks. An ``origin`` has the meaning of ``Check.registered_from``."""
+    """Sends requests to webhooks.
+
+    An *origin* limits the addresses to which a node may connect for a webhook, as
+    ``Check.registered_from`` does for a check.
+    """
 
     def __init__(self, probes: Probes, dialer: Dialer) -> None:
         self._probes = probes

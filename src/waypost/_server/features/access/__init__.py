@@ -1,7 +1,26 @@
-"""Identities, the security mode, and the logins of the console and of workloads.
+"""Logins, and the operations that change who has access. ``registry.auth`` enforces the result.
 
-This package changes who has access. ``registry.auth`` enforces the result on every request.
+A workload logs in with a JWT, and receives a short-lived token:
 
-``workload_logins`` exchanges a JWT, which ``issuers`` verifies, for a short-lived token. Replicas
-share that token, so the log grows with the number of subjects and not of logins.
+1. ``WorkloadLogins.log_in`` in ``workload_logins`` receives the JWT.
+2. ``TrustedIssuers.verify`` in ``trusted_issuers`` finds the trust rule that accepts it. The
+   signature is checked with the issuer's keys, which ``issuer_keys`` fetches and caches.
+3. ``log_in`` derives the token, and writes its hash to the log unless the catalog has it. Replicas
+   share the token, so the log grows with the number of subjects and not of logins.
+
+A person logs in to the console with a token, and receives a signed cookie (``console_logins``).
+
+An admin changes access one request at a time (``identities``) or from files (``configuration``).
+Both first ask ``in_use`` whether the change would cut off a client. ``protection`` tells the
+inbound proxies of mutual TLS who may call their services.
+
+Terms:
+
+- A JWT's *subject* is its claim ``sub``. A trust rule extracts a name from the claims, and the
+  workload gets the identity ``name@rule``. Several subjects can share a name.
+- A rule's *key source* says where its keys come from. Several rules may share one.
+- An *admission* tells an inbound proxy whether mutual TLS is enforced, and lists the identities
+  that may call its service, each with its *stamp*. The stamp is a value in an identity's
+  certificates, and is replaced to revoke them all.
+- An instance is *lost* if it has left the catalog without having stopped, and so may still serve.
 """

@@ -22,7 +22,7 @@ def excerpt(
         lines = list[dict[str, Any]]()
         for text in chunk.splitlines():
             line = msgspec.json.decode(text)
-            line["did"] = _records_in(line["did"], namespace, identities)
+            line["did"] = _actions_in(line["did"], namespace, identities)
             if line["did"]:
                 if not identities.shows(line["by"]):
                     line |= {"by": identities.name_of(line["by"]), "address": ""}
@@ -31,27 +31,27 @@ def excerpt(
             yield msgspec.json.Encoder().encode_lines(lines)
 
 
-def _records_in(
-    records: list[dict[str, Any]], namespace: str, identities: VisibleIdentities
+def _actions_in(
+    actions: list[dict[str, Any]], namespace: str, identities: VisibleIdentities
 ) -> list[dict[str, Any]]:
     shown = list[dict[str, Any]]()
-    for record in records:
-        if "operations" in record:
-            if operations := _records_in(record["operations"], namespace, identities):
-                shown.append(record | {"operations": operations})
-        elif record["what"] == AUDIT_GAPS or _namespace_of(record) == namespace:
+    for action in actions:
+        if "operations" in action:
+            if operations := _actions_in(action["operations"], namespace, identities):
+                shown.append(action | {"operations": operations})
+        elif action["what"] == AUDIT_GAPS or _namespace_of(action) == namespace:
             for field in _WITNESS_FIELDS:
-                if field in record:
-                    record[field] = [identities.name_of(name) for name in record[field]]
-            shown.append(record)
+                if field in action:
+                    action[field] = [identities.name_of(name) for name in action[field]]
+            shown.append(action)
     return shown
 
 
-def _namespace_of(record: dict[str, Any]) -> str:
-    """Return the namespace that a record is about, or "" if that is none or the whole cluster."""
-    if "entry" in record:  # An example is 'services."staging/orders"'.
-        kind, _, name = record["entry"].partition(".")
+def _namespace_of(action: dict[str, Any]) -> str:
+    """Return the namespace that an action is about, or "" if that is none or the whole cluster."""
+    if "entry" in action:  # An example is 'services."staging/orders"'.
+        kind, _, name = action["entry"].partition(".")
         return namespace_of(name.strip('"')) if kind in NAMED_KINDS else ""
-    if "deploy" in record:
-        return environment_of(record["source"])
-    return namespace_of(record.get("service") or record.get("key", ""))
+    if "deploy" in action:
+        return environment_of(action["source"])
+    return namespace_of(action.get("service") or action.get("key", ""))

@@ -1,20 +1,11 @@
 """Compare, apply and export the configuration: programs, identities and trust rules.
 
-The catalog decides on the changes (``catalog/configuration/declarations.py``). This module adds the checks that
-need the network, and writes nothing to the log if nothing would change.
+The catalog's ``plan`` decides on the changes. This module adds the checks that need the network and
+the warnings, shows stored entries without their secrets, and writes nothing to the log if nothing
+would change.
 
-An *entry* is one declared service, worker, job, identity or trust rule. A *source* is a named set
-of files that declares entries, and the *applicant* is the identity that applies them.
-
-Show the stored configuration, without its secrets, for an export or a diff.
-
-An *entry* is one declared service, worker, job, identity or trust rule. Its *source* is the named
-set of files that declares it. The *applicant* is the identity that sends the request.
-
-The warnings that ``waypost apply`` and ``waypost diff`` show for a configuration.
-
-A *source* is a named set of files that declares entries, such as services and identities. The
-*applicant* is the identity that applies them.
+An *entry* is one declared service, worker, job, identity or trust rule, and the *applicant* is the
+identity that sends the request.
 """
 
 import asyncio
@@ -66,7 +57,7 @@ from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import ServiceName, namespace_of
 
 _WITH_MTLS: Final = DeclaredService(mtls="enforced")
-"""A ``wanted`` entry that makes ``shown_entry`` include the ``mtls`` setting of a service."""
+"""A ``wanted`` entry that makes ``_shown_entry`` include the ``mtls`` setting of a service."""
 
 
 async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> ConfigurationResult:
@@ -87,7 +78,7 @@ async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> Conf
 
         # Export the ``mtls`` setting only for the services that enforce mutual TLS.
         wanted = _WITH_MTLS if name in catalog.enforced else None
-        if entry := shown_entry(catalog, key, wanted):
+        if entry := _shown_entry(catalog, key, wanted):
             changes.append(EntryChange(kind, name, "keep", source))
             entries[key] = entry
 
@@ -102,7 +93,7 @@ async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> Conf
     return ConfigurationResult(changes, Apply(source="").with_entries(entries), warnings)
 
 
-def describe_changes(
+def _describe_changes(
     catalog: Catalog, command: Apply, changes: list[EntryChange]
 ) -> ConfigurationResult:
     """Return the planned changes, with the stored values of the entries that they affect."""
@@ -111,12 +102,12 @@ def describe_changes(
     for change in changes:
         if change.action == "keep":
             continue
-        if entry := shown_entry(catalog, change.key, wanted.get(change.key)):
+        if entry := _shown_entry(catalog, change.key, wanted.get(change.key)):
             entries[change.key] = entry
     return ConfigurationResult(changes, Apply(source="").with_entries(entries))
 
 
-def shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry | None:
+def _shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry | None:
     """Return a stored entry without its secrets, or None if it does not exist.
 
     A service includes its ``mtls`` setting only if the ``wanted`` entry has one too.
@@ -125,7 +116,7 @@ def shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry 
     return entry.without_secrets if isinstance(entry, DeclaredService) else entry
 
 
-def may_review(catalog: Catalog, viewer: Applicant, key: EntryKey, wanted: Entry | None) -> bool:
+def _may_review(catalog: Catalog, viewer: Applicant, key: EntryKey, wanted: Entry | None) -> bool:
     """Return True if a viewer with a namespace may compare an entry with the stored one."""
     kind, _ = key
     if kind != "identities":
@@ -135,7 +126,7 @@ def may_review(catalog: Catalog, viewer: Applicant, key: EntryKey, wanted: Entry
     return all(entry.namespace == namespace for entry in entries if isinstance(entry, Grants))
 
 
-def with_visible_identities(
+def _with_visible_identities(
     result: ConfigurationResult, visible: VisibleIdentities
 ) -> ConfigurationResult:
     """Hide the owners of entries, and the names in grants, that the applicant may not see."""
@@ -149,7 +140,7 @@ def with_visible_identities(
     return replace(result, changes=changes, stored=replace(result.stored, identities=grants))
 
 
-def evidence_warnings(
+def _evidence_warnings(
     command: Apply, callers_of: Callable[[ServiceName], Sequence[str]]
 ) -> list[str]:
     """Warn about each service whose rollouts need the reports of callers, although it has none."""
@@ -161,7 +152,7 @@ def evidence_warnings(
     ]
 
 
-def prune_warnings(catalog: Catalog, configuration: Apply, applicant: Applicant) -> list[str]:
+def _prune_warnings(catalog: Catalog, configuration: Apply, applicant: Applicant) -> list[str]:
     """Warn if a prune leaves identities behind, because only an admin may remove them."""
     if applicant.grants.admin or not configuration.prunes:
         return []
@@ -174,7 +165,7 @@ def prune_warnings(catalog: Catalog, configuration: Apply, applicant: Applicant)
     return []
 
 
-async def follow_up_warnings(
+async def _follow_up_warnings(
     issuers: TrustedIssuers, command: Apply, writes: list[EntryChange]
 ) -> list[str]:
     """Load the keys of the trust rules that were written, and list what the admin must still do."""
@@ -206,9 +197,8 @@ class _Plan(NamedTuple):
 class _WebhookOrigins:
     """Validates the webhook URLs of one request, and determines their origins.
 
-    The *origin* is stored with a service, and limits the addresses to which a node may connect for
-    the service's webhooks. It is a marker for "anywhere" if the applicant may operate all services,
-    and otherwise "".
+    The origin that is stored with a service is a marker for "anywhere" if the applicant may operate
+    all services, and otherwise "".
     """
 
     def __init__(self, webhooks: Webhooks) -> None:
@@ -274,7 +264,7 @@ class ConfigurationOperations:
             result = await self._diff(request, applicant)
         else:
             result = await self._apply(request, applicant)
-        return with_visible_identities(result, visible_identities(self._node))
+        return _with_visible_identities(result, visible_identities(self._node))
 
     async def _diff(
         self, request: ConfigurationRequest, applicant: Applicant
@@ -307,15 +297,17 @@ class ConfigurationOperations:
         for (kind, written_name), written in configuration.entries().items():
             with _naming_entry((kind, written_name)):
                 name, entry = validate_entry(written_name, written)
-            if not may_review(catalog, applicant, (kind, name), entry):
+            if not _may_review(catalog, applicant, (kind, name), entry):
                 raise Denied(
                     f"{key_text((kind, name))}: The entry is outside the namespace "
                     f"{applicant.grants.namespace!r}. Use a viewer without a namespace."
                 )
 
         command, changes, result = await self._plan(configuration, as_admin)
-        changes = [change for change in changes if may_review(catalog, applicant, change.key, None)]
-        return replace(describe_changes(catalog, command, changes), warnings=result.warnings)
+        changes = [
+            change for change in changes if _may_review(catalog, applicant, change.key, None)
+        ]
+        return replace(_describe_changes(catalog, command, changes), warnings=result.warnings)
 
     async def _apply(
         self, request: ConfigurationRequest, applicant: Applicant
@@ -341,9 +333,9 @@ class ConfigurationOperations:
             raise error_of(changes)
         self._refuse_silent_replacement(command, changes)
 
-        warnings = evidence_warnings(command, self._callers_of)
-        warnings += prune_warnings(self._node.catalog, configuration, applicant)
-        result = replace(describe_changes(self._node.catalog, command, changes), warnings=warnings)
+        warnings = _evidence_warnings(command, self._callers_of)
+        warnings += _prune_warnings(self._node.catalog, configuration, applicant)
+        result = replace(_describe_changes(self._node.catalog, command, changes), warnings=warnings)
         return _Plan(command, changes, result)
 
     async def _commit(
@@ -356,7 +348,7 @@ class ConfigurationOperations:
         if any(change.is_write and change.kind == "trust" for change in changes):
             await self._identities.purge_revoked()
 
-        warnings = await follow_up_warnings(self._issuers, command, _stored_by(changes))
+        warnings = await _follow_up_warnings(self._issuers, command, _stored_by(changes))
         return replace(planned, enforced=newly_enforced, warnings=planned.warnings + warnings)
 
     def _refuse_silent_replacement(self, command: Apply, changes: list[EntryChange]) -> None:
@@ -421,7 +413,7 @@ class ConfigurationOperations:
         is_pipeline = applicant.grants.operate and not applicant.grants.admin
         if not is_pipeline or kind != "identities":
             return False
-        return entry == shown_entry(self._node.catalog, key, wanted=None)
+        return entry == _shown_entry(self._node.catalog, key, wanted=None)
 
     def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:
         """Fill in the missing webhook URLs of a service from its stored declaration.
@@ -471,7 +463,6 @@ class ConfigurationOperations:
 
 
 def _with_origins(command: Apply, origins: dict[str, str]) -> Apply:
-    """Return a copy of a command in which the named services have the given origins."""
     services = dict(command.services)
     for name, origin in origins.items():
         services[name] = replace(services[name], origin=origin)

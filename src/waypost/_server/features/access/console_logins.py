@@ -42,8 +42,6 @@ class Login(msgspec.Struct, frozen=True, gc=False):
 
 
 class Logins:
-    """The console sessions that a node accepts."""
-
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node

@@ -1,27 +1,14 @@
-"""Admin operations on identities, their tokens and the trust rules.
-
-An *identity* is a name with grants and tokens. A *trust rule* creates identities for the workloads
-that log in with a JWT. A *holder* is a machine for which a separate token of an identity was
-obtained. A node has a *fingerprint* if the cluster has a secret.
-
-Requests that change the security mode or the cluster secret are passed on to ``security_mode``.
-
-While an open registry has no admin, any client may call these operations. This is how the first
-admin is created.
-
-Convert the access requests of admins to commands, authorize them and commit them.
-
-Change the registry's security mode, and manage the cluster secret.
+"""Admin operations on identities, their tokens, the trust rules, the security mode and the secret.
 
 There are three security modes:
 
-- In *open* mode, nobody has to authenticate.
+- In *open* mode, nobody has to authenticate. While there is no admin, any client may call these
+  operations, which is how the first admin is created.
 - In *mixed* mode, the nodes authenticate each other with the cluster secret.
 - In *enforced* mode, the grants also limit every client.
 
-A node has a *fingerprint* if the cluster has a secret. A registry is *reopened* if it has a secret,
-but has returned to open mode. An *operator* has authenticated with the secret or through the Unix
-socket, and may do more than an admin with a token.
+A node has a fingerprint if the cluster has a secret. A registry is *reopened* if it has a secret,
+but has returned to open mode.
 """
 
 import asyncio
@@ -80,7 +67,6 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.auth.token_expiry import ends_in_ms, left_ms
 from waypost._server.registry.operations.node_registry import NodeRegistry
-from waypost._server.registry.peers import PeerChannels
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, shortened
@@ -98,13 +84,7 @@ _CATCH_UP_S: Final = 1.0
 """How long a listing waits for the quorum before it shows what this node knows."""
 
 
-async def commit(registry: NodeRegistry, *commands: Command) -> int:
-    """Write commands to the log, and return their highest outcome. Raise if one is refused."""
-    done = await registry.write_setting(list(commands))
-    return max(map(unwrap, done.outcomes))
-
-
-def require_operator(what: str) -> None:
+def _require_operator(what: str) -> None:
     """Raise ``Denied`` unless the principal has used the cluster secret or the Unix socket."""
     if not isinstance(PRINCIPAL.get(), OperatorPrincipal):
         raise Denied(
@@ -113,7 +93,7 @@ def require_operator(what: str) -> None:
         )
 
 
-def revokes_built_in(request: AccessRequest) -> bool:
+def _revokes_built_in(request: AccessRequest) -> bool:
     """Return True if the request revokes a built-in identity.
 
     Deleting a built-in identity would restore its default grants. It is therefore revoked by
@@ -122,7 +102,7 @@ def revokes_built_in(request: AccessRequest) -> bool:
     return request.operation == "revoke" and request.name in IMPLIED
 
 
-def command_of(request: AccessRequest, *, has_operators: bool) -> Command:
+def _validated_command(request: AccessRequest, *, has_operators: bool) -> Command:
     """Validate an allow, rotate or revoke request and convert it to a command.
 
     ``has_operators`` is True if the cluster has a secret, which gives access without any admin.
@@ -131,7 +111,7 @@ def command_of(request: AccessRequest, *, has_operators: bool) -> Command:
     revokes_workload = request.operation == "revoke" and rule_name_of(request.name)
     if not revokes_workload:
         validate_identity_name(request.name)
-    if revokes_built_in(request):
+    if _revokes_built_in(request):
         return PutIdentity(request.name, Grants(), sha256=b"", replaces=True)
     if request.operation == "revoke":
         return RevokeIdentity(request.name, has_operators)
@@ -165,99 +145,14 @@ def command_of(request: AccessRequest, *, has_operators: bool) -> Command:
     )
 
 
-class SecurityMode:
-    """The operations on the mode and the secret. The caller must check for admin rights."""
-
-    def __init__(self, registry: NodeRegistry, in_use: InUseCheck) -> None:
-        self._registry = registry
-        self._node = registry.node
-        self._in_use = in_use
-
-    async def secure(self, request: AccessRequest) -> list[str]:
-        """Change from open to mixed mode, and return the nodes that were sent the secret."""
-        security = self._node.peers.security
-        await self._in_use.require_harmless(Secure(self._node.fingerprint), anyway=request.anyway)
-        return await security.secure(may_send=request.sends_secret)
-
-    async def enforce(self, request: AccessRequest) -> None:
-        """Change to enforced mode. If other nodes can join, the registry must be secured first."""
-        node = self._node
-        command = SetAccess(is_enforced=True, has_operators=bool(node.fingerprint))
-        is_unsecured = not node.fingerprint or node.catalog.trust.is_reopened
-        if is_unsecured and node.peers.are_possible and not node.catalog.identities.is_enforced:
-            raise Rejected(
-                "The nodes of this registry do not authenticate each other yet. Run 'waypost "
-                "secure' first."
-            )
-
-        await self._in_use.require_harmless(command, anyway=request.anyway)
-        if not request.anyway and node.engine.status.engine == "etcd":
-            await node.engine.require_private_log()
-        await commit(self._registry, command)
-
-    async def lower(self, request: AccessRequest) -> None:
-        """Change from enforced to mixed mode, or from mixed to open mode.
-
-        A registry without a cluster secret has no mixed mode, so it becomes open at once.
-        """
-        node = self._node
-        if not node.fingerprint:
-            await commit(self._registry, SetAccess(is_enforced=False))
-            return
-        require_operator("lower the security mode")
-
-        if node.catalog.enforced and not request.anyway:
-            raise Rejected(
-                f"Mutual TLS is enforced for {shortened(', '.join(node.catalog.enforced), 200)}, "
-                "and any client without a token could then end that. Run 'waypost mtls SERVICE "
-                "--back' first, or pass --anyway."
-            )
-
-        if node.catalog.mode == "enforced":
-            # A registry that was enforced from its start has never recorded ``Secure``, and would
-            # skip mixed mode without it.
-            await commit(self._registry, SetAccess(is_enforced=False), Secure(node.fingerprint))
-        else:
-            await commit(self._registry, Reopen())
-
-    async def manage_secret(self, request: AccessRequest) -> list[str]:
-        """Invite a node, or begin or finish a rotation. Return the nodes that got a new secret."""
-        security = self._node.peers.security
-        if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
-            raise Rejected(
-                "This registry does not use a cluster secret. Run 'waypost secure' first."
-            )
-        # In open mode, any client can make itself an admin, so admin rights are not sufficient
-        # here.
-        if self._node.catalog.mode == "open":
-            require_operator("share the secret of an open registry")
-
-        if request.operation == "rotate-secret":
-            # This command is never committed. It only serves to find the clients of the old secret.
-            trial = RotateSecret(
-                fingerprint="", previous=self._node.fingerprint, node_keys=(), epoch=0
-            )
-            await self._in_use.require_harmless(trial, anyway=request.anyway)
-            return await security.rotate(request.secret, request.without, request.learners)
-        if request.operation == "invite":
-            security.require_joinable()
-            await commit(self._registry, PutInvite(request.sha256, request.name, INVITE_MS))
-        else:  # "finish-rotation"
-            await self._in_use.require_harmless(FinishRotation(), anyway=request.anyway)
-            await commit(self._registry, FinishRotation())
-        return []
-
-
 class TokenView(msgspec.Struct, frozen=True):
-    """One valid token of an identity."""
-
     holder: str
     """The machine or the deployer that obtained the token, which is empty for any other token."""
     ends_in_ms: int
     """The time until the token expires or a rotation ends it, or -1 for never."""
 
 
-class Listing(NamedTuple):
+class _Listing(NamedTuple):
     """The identities that the principal may see, each with its tokens."""
 
     identities: list[tuple[IdentityView, list[TokenView]]]
@@ -284,16 +179,14 @@ class _Result(NamedTuple):
 
 
 class IdentityOperations:
-    """The identity and security operations that a node exposes to its APIs."""
-
-    def __init__(
-        self, registry: NodeRegistry, peers: PeerChannels, issuers: TrustedIssuers
-    ) -> None:
+    def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
         self._registry = registry
         self._node = registry.node
         self._issuers = issuers
-        self.in_use = InUseCheck(registry, peers)
-        self._security = SecurityMode(registry, self.in_use)
+        self.in_use = InUseCheck(registry)
+
+    def attach(self) -> None:
+        self.in_use.attach()
 
     async def handle(self, request: AccessRequest) -> AccessState:
         """Run an identity or security operation, and return the resulting ``AccessState``."""
@@ -308,7 +201,7 @@ class IdentityOperations:
         result = await self._perform(request)
         return self._state_after(request, result)
 
-    async def listing(self) -> Listing:
+    async def listing(self) -> _Listing:
         """List the identities for display. Unlike ``handle``, this works without a quorum."""
         self._require_admin(or_viewer=True)
         is_current = False
@@ -320,7 +213,7 @@ class IdentityOperations:
         self._require_admin(or_viewer=True)  # The first check may have used stale data.
 
         views = self._state_after(AccessRequest("list"), _Result()).identities
-        return Listing([(view, self._tokens_of(view.name)) for view in views], is_current)
+        return _Listing([(view, self._tokens_of(view.name)) for view in views], is_current)
 
     def _tokens_of(self, name: str) -> list[TokenView]:
         identity = self._node.catalog.identities.by_name.get(name)
@@ -339,13 +232,13 @@ class IdentityOperations:
     async def _perform(self, request: AccessRequest) -> _Result:
         match request.operation:
             case "secure":
-                return _Result(sent_to=await self._security.secure(request))
+                return _Result(sent_to=await self._secure(request))
             case "enforce":
-                await self._security.enforce(request)
+                await self._enforce(request)
             case "open":
-                await self._security.lower(request)
+                await self._lower_mode(request)
             case "invite" | "rotate-secret" | "finish-rotation":
-                return _Result(sent_to=await self._security.manage_secret(request))
+                return _Result(sent_to=await self._manage_secret(request))
             case "trust":
                 return await self._add_rule(request)
             case "distrust":
@@ -401,7 +294,7 @@ class IdentityOperations:
         holder = self._authorized_holder(request)
         if request.operation == "obtain":
             validate_holder(holder)
-            await commit(self._registry, ObtainToken(name, request.sha256, holder))
+            await self._commit(ObtainToken(name, request.sha256, holder))
 
         table = node.catalog.identities
         identity = table.by_name.get(name)
@@ -487,14 +380,14 @@ class IdentityOperations:
         # The nodes send this file to the issuer. If any admin could set it, an admin could have the
         # cluster secret sent to a host of their choice.
         if rule.token_file:
-            require_operator("make the nodes send a file to an issuer")
+            _require_operator("make the nodes send a file to an issuer")
         return rule
 
     async def _allow(self, request: AccessRequest) -> _Result:
         """Create an identity or change its grants, and warn if files would undo the change."""
         command = self._command_of(request)
         await self.in_use.require_harmless(command, anyway=request.anyway)
-        outcome = await commit(self._registry, command)
+        outcome = await self._commit(command)
 
         has_changed = bool(outcome)
         source = self._node.catalog.declarations.sources.get(("identities", request.name))
@@ -514,19 +407,24 @@ class IdentityOperations:
         warning = ""
         if request.ms:
             warning = await self._rotation_warning(request, overlap_ms=request.ms)
-        return _Result(await commit(self._registry, command), warning=warning)
+        return _Result(await self._commit(command), warning=warning)
 
     async def _revoke(self, request: AccessRequest) -> _Result:
         """Revoke an identity. The outcome is the number of removed instances."""
-        outcome = await commit(self._registry, self._command_of(request))
-        if revokes_built_in(request):
+        outcome = await self._commit(self._command_of(request))
+        if _revokes_built_in(request):
             # A built-in identity only loses its grants. That command removes no instances, and its
             # outcome is not a count.
             return _Result(outcome=0)
         return _Result(outcome)
 
+    async def _commit(self, *commands: Command) -> int:
+        """Write commands to the log, and return their highest outcome. Raise if one is refused."""
+        done = await self._registry.write_setting(list(commands))
+        return max(map(unwrap, done.outcomes))
+
     def _command_of(self, request: AccessRequest) -> Command:
-        return command_of(request, has_operators=bool(self._node.fingerprint))
+        return _validated_command(request, has_operators=bool(self._node.fingerprint))
 
     async def _rotation_warning(self, request: AccessRequest, *, overlap_ms: int) -> str:
         """List the clients that still use an old token, and the tokens that stay valid."""
@@ -584,7 +482,7 @@ class IdentityOperations:
                 before[name] = Ended(instances=owners.total_of(name).instances, lock_sessions=locks)
                 token_hashes += [credential.sha256 for credential in identity.credentials]
 
-        outcome = await commit(self._registry, command)
+        outcome = await self._commit(command)
         await self.purge_revoked()
 
         table = node.catalog.identities
@@ -622,6 +520,80 @@ class IdentityOperations:
             is_expired=not remaining_ms and bool(identity.expired),
             holders=_holders_of(identity),
         )
+
+    async def _secure(self, request: AccessRequest) -> list[str]:
+        """Change from open to mixed mode, and return the nodes that were sent the secret."""
+        security = self._node.peers.security
+        await self.in_use.require_harmless(Secure(self._node.fingerprint), anyway=request.anyway)
+        return await security.secure(may_send=request.sends_secret)
+
+    async def _enforce(self, request: AccessRequest) -> None:
+        """Change to enforced mode. If other nodes can join, the registry must be secured first."""
+        node = self._node
+        command = SetAccess(is_enforced=True, has_operators=bool(node.fingerprint))
+        is_unsecured = not node.fingerprint or node.catalog.trust.is_reopened
+        if is_unsecured and node.peers.are_possible and not node.catalog.identities.is_enforced:
+            raise Rejected(
+                "The nodes of this registry do not authenticate each other yet. Run 'waypost "
+                "secure' first."
+            )
+
+        await self.in_use.require_harmless(command, anyway=request.anyway)
+        if not request.anyway and node.engine.status.engine == "etcd":
+            await node.engine.require_private_log()
+        await self._commit(command)
+
+    async def _lower_mode(self, request: AccessRequest) -> None:
+        """Change from enforced to mixed mode, or from mixed to open mode.
+
+        A registry without a cluster secret has no mixed mode, so it becomes open at once.
+        """
+        node = self._node
+        if not node.fingerprint:
+            await self._commit(SetAccess(is_enforced=False))
+            return
+        _require_operator("lower the security mode")
+
+        if node.catalog.enforced and not request.anyway:
+            raise Rejected(
+                f"Mutual TLS is enforced for {shortened(', '.join(node.catalog.enforced), 200)}, "
+                "and any client without a token could then end that. Run 'waypost mtls SERVICE "
+                "--back' first, or pass --anyway."
+            )
+
+        if node.catalog.mode == "enforced":
+            # A registry that was enforced from its start has never recorded ``Secure``, and would
+            # skip mixed mode without it.
+            await self._commit(SetAccess(is_enforced=False), Secure(node.fingerprint))
+        else:
+            await self._commit(Reopen())
+
+    async def _manage_secret(self, request: AccessRequest) -> list[str]:
+        """Invite a node, or begin or finish a rotation. Return the nodes that got a new secret."""
+        security = self._node.peers.security
+        if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
+            raise Rejected(
+                "This registry does not use a cluster secret. Run 'waypost secure' first."
+            )
+        # In open mode, any client can make itself an admin, so admin rights are not sufficient
+        # here.
+        if self._node.catalog.mode == "open":
+            _require_operator("share the secret of an open registry")
+
+        if request.operation == "rotate-secret":
+            # This command is never committed. It only serves to find the clients of the old secret.
+            trial = RotateSecret(
+                fingerprint="", previous=self._node.fingerprint, node_keys=(), epoch=0
+            )
+            await self.in_use.require_harmless(trial, anyway=request.anyway)
+            return await security.rotate(request.secret, request.without, request.learners)
+        if request.operation == "invite":
+            security.require_joinable()
+            await self._commit(PutInvite(request.sha256, request.name, INVITE_MS))
+        else:  # "finish-rotation"
+            await self.in_use.require_harmless(FinishRotation(), anyway=request.anyway)
+            await self._commit(FinishRotation())
+        return []
 
 
 def _holders_of(identity: Identity) -> tuple[str, ...]:

@@ -1,30 +1,21 @@
 """Refuse a change of access if a client could no longer do what it does now.
 
-``access_loss`` computes the grants and tokens that the change takes away, called its *loss*. The
-loss is then compared with four groups of clients (see ``loss_effects``):
+There is no rule per command. The command is applied to a copy of the access tables, and whatever
+the copy lacks is its *loss*. The loss is then compared with four groups of clients:
 
-- *Connected* clients. Each node checks its own.
+- Connected clients. Each node checks its own.
 - *Disconnected* providers, which have instances but no connection at the moment. They are found
   through their sessions in the catalog, and may be unable to log in again.
-- *Moved* clients, which have recently *departed* from one node and are connected again. The new
-  node may not have seen yet which services they use, but the old node remembers that.
-- *Owners* of instances and locks in the catalog. They count even while their node is down.
+- *Moved* clients, which have recently departed from one node and are connected again. The new node
+  may not have seen yet which services they use, but the old node remembers that.
+- Owners of instances and locks in the catalog. They count even while their node is down.
+
+A *need* is a permission that a client has used, such as resolving the service "orders". It is a
+pair of an action and a name, and an action is a request kind with its verb (see ``auth.needs``).
+An *effect* is the end of a sentence about a client, such as "would be revoked", or "" for none.
 
 The result has one line of text for each affected client. It names the clients of all tenants, so
 only admins and viewers may receive it.
-
-Compute the access that an admin's command would take away.
-
-There is no rule per command. The command is applied to a copy of the access tables, and the copy is
-compared with the original. A *fingerprint* is derived from the cluster secret, and lets clients
-recognize the registry.
-
-Describe what would happen to a client if an admin's change took away some access.
-
-An *effect* is the end of a sentence about the client, such as "would be revoked". It is "" if
-nothing would happen. A *need* is a permission that a client has used. It consists of an action and
-a name, such as resolving the service "orders" (see ``auth.needs``). An action is a pair of a
-request kind and the verb that describes it in messages.
 """
 
 import asyncio
@@ -74,7 +65,7 @@ from waypost._server.registry.auth.seen_clients import (
     is_dns_local_only,
 )
 from waypost._server.registry.operations.node_registry import NodeRegistry
-from waypost._server.registry.peers import PeerChannels
+from waypost._server.registry.peers import Channel
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected, Unavailable
@@ -86,18 +77,14 @@ A client notices a silent node and completes its longest backoff within this tim
 """
 
 
-class GrantChange(NamedTuple):
-    """The grants of one identity before and after a change."""
-
+class _GrantChange(NamedTuple):
     before: Grants
     after: Grants | None
     """None if the change removes the identity."""
 
 
 class Loss(msgspec.Struct, frozen=True):
-    """The access that a change takes away."""
-
-    grants: dict[str, GrantChange] = {}
+    grants: dict[str, _GrantChange] = {}
     """The change of each identity that loses any grant, by name."""
     tokens: dict[bytes, str] = {}
     """The identity of each token that ends, by the hash of the token."""
@@ -111,7 +98,7 @@ class Loss(msgspec.Struct, frozen=True):
     """Whether the nodes stop answering the DNS queries of other machines."""
 
 
-def loss_of(before: Catalog, command: Command) -> Loss:
+def _loss_of(before: Catalog, command: Command) -> Loss:
     """Return the access that an admin's command would take away, without changing the catalog."""
     after = _copy_access(before)
     after.services.author = Author("", OPERATOR, "")
@@ -139,13 +126,12 @@ def loss_of(before: Catalog, command: Command) -> Loss:
     )
 
 
-def _reduced_grants(before: Catalog, after: Catalog) -> dict[str, GrantChange]:
-    """Return the identities that lose any grant between two catalogs."""
+def _reduced_grants(before: Catalog, after: Catalog) -> dict[str, _GrantChange]:
     old = before.identities.by_name
     new = after.identities.by_name
     is_same_mode = after.mode == before.mode
 
-    changes = dict[str, GrantChange]()
+    changes = dict[str, _GrantChange]()
     for name in {DNS, *old}:  # The identity of DNS clients exists even if it is not stored.
         if is_same_mode and old.get(name) is new.get(name):
             continue
@@ -154,7 +140,7 @@ def _reduced_grants(before: Catalog, after: Catalog) -> dict[str, GrantChange]:
         if old_grants is None:
             continue
         if new_grants is None or not _includes(new_grants, old_grants):
-            changes[name] = GrantChange(old_grants, new_grants)
+            changes[name] = _GrantChange(old_grants, new_grants)
     return changes
 
 
@@ -202,7 +188,7 @@ def _includes(new: Grants, old: Grants) -> bool:
     return True
 
 
-class LossEffects:
+class _LossEffects:
     """Finds the effects of one loss of access on the clients of this node."""
 
     def __init__(self, registry: NodeRegistry, loss: Loss) -> None:
@@ -360,15 +346,19 @@ class Findings(msgspec.Struct, frozen=True):
 class InUseCheck:
     """Finds the clients of all nodes that a change would cut off."""
 
-    def __init__(self, registry: NodeRegistry, peers: PeerChannels) -> None:
+    def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node
         self._clients = registry.connection_tracker.clients
         self._departures = registry.connection_tracker.departures
         self._restarted_ns = self._node.clock() if self._node.keys.were_stored else 0
         """The time at which this node restarted, or 0 if it has no secret from an earlier run."""
-        self._channel = peers.channel("find clients in use", self._respond)
-        registry.cluster_version.require_harmless = self.require_harmless
+        self._channel: Channel
+
+    def attach(self) -> None:
+        """Respond to the peers' searches, and guard the changes of the cluster version."""
+        self._channel = self._node.peers.channel("find clients in use", self._respond)
+        self._registry.cluster_version.require_harmless = self.require_harmless
 
     async def require_harmless(self, command: Command, *, anyway: bool) -> None:
         """Raise ``Rejected`` if a command would cut off clients, unless ``anyway`` allows that."""
@@ -386,7 +376,7 @@ class InUseCheck:
 
     async def cut_off_by(self, command: Command) -> list[str]:
         """Describe the clients that a command would cut off, other than the current one."""
-        return await self.affected_by(loss_of(self._node.catalog, command))
+        return await self.affected_by(_loss_of(self._node.catalog, command))
 
     async def affected_by(self, loss: Loss, *, may_wait: bool = True) -> list[str]:
         """Describe the clients that a loss would cut off, other than the current one.
@@ -449,7 +439,7 @@ class InUseCheck:
 
         live_sessions = self._clients.sessions()
         lines = list(self._remote_dns_client()) if loss.closes_dns else []
-        effects = LossEffects(self._registry, loss)
+        effects = _LossEffects(self._registry, loss)
         clients = [*self._clients.select(is_not_author), *self._clients.of_dns()]
         async for client in cooperatively(clients):
             if effect := effects.on_client(client):
@@ -471,7 +461,7 @@ class InUseCheck:
                 "unless you run 'waypost allow dns'"
             )
 
-    async def _departed(self, effects: LossEffects) -> dict[str, str]:
+    async def _departed(self, effects: _LossEffects) -> dict[str, str]:
         """Describe the affected clients that have recently left this node, by client id."""
         left = list[tuple[str, SeenClient]]()
         for clients_of_tenant in self._departures.by_tenant.values():
@@ -528,7 +518,7 @@ class InUseCheck:
         if not required:
             return
 
-        if effect := LossEffects(self._registry, loss).on_identity(name, sorted(required)):
+        if effect := _LossEffects(self._registry, loss).on_identity(name, sorted(required)):
             yield f"{name} has instances or locks and {effect}"
 
 

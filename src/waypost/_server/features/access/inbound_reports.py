@@ -1,19 +1,10 @@
-"""Keep the latest report of each inbound proxy.
-
-An *inbound proxy* terminates mutual TLS in front of one instance, and reports the callers that it
-has seen. A service is *enforced* if its proxies must admit only the callers with a grant for it.
+"""Keep the latest report of each inbound proxy, and find the problems that the reports show.
 
 The node that receives a report relays it to its peers, so that any node can show it. Reports stay
-in memory. An instance that leaves the catalog without having stopped may still serve, so its report
-is retained for a while. Such an instance is called *lost*.
+in memory, and that of a lost instance is retained for a while.
 
-Find the instances whose mutual TLS differs from the registry's settings or from their file.
-
-An *admission* lists the callers that may connect to a service. Each inbound proxy reports the
-digest of the admission that it applies, and is *behind* if that is not the current one. A service
-is *enforced* if its proxies must refuse all other callers.
-
-A periodic review looks for four kinds of problem:
+Each proxy reports the digest of the admission that it applies, and is *behind* if that is not the
+current one. A periodic review looks for four kinds of problem:
 
 - The renewal of a proxy's certificate is overdue.
 - A proxy has been behind for ``GRACE_NS``.
@@ -43,6 +34,7 @@ from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.indexes import add_count, discard_from
 from waypost._server.registry.node import Node
+from waypost._server.registry.peers import Channel
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices, list_cooperatively
 from waypost._server.runtime.problems import Shows, listed, per_service
 from waypost._server.tenants import tenant_of
@@ -81,7 +73,7 @@ _Behind = dict[tuple[InstanceId, bytes], int]
 """The time since which an instance has been behind, by its id and the digest that it reports."""
 
 
-class Received(NamedTuple):
+class _Received(NamedTuple):
     """A report that this node has stored.
 
     Attributes:
@@ -99,7 +91,7 @@ class Reported(NamedTuple):
     """An instance, and the latest report of its inbound proxy if there is one."""
 
     instance: Instance
-    received: Received | None
+    received: _Received | None
     is_lost: bool = False
 
 
@@ -110,22 +102,21 @@ class _Lost(NamedTuple):
 
 
 class InboundReports:
-    """The reports of all services."""
-
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._reports: dict[ServiceName, dict[InstanceKey, Received]] = {}
+        self._reports: dict[ServiceName, dict[InstanceKey, _Received]] = {}
         self._lost: dict[ServiceName, dict[InstanceKey, _Lost]] = {}
         self._callers_by_tenant = Counter[str]()
-        self._channel = node.peers.channel("inbound reports", self._take_relayed)
-        node.observers.on_applied.append(self._note_losses)
+        self._channel: Channel
+
+    def attach(self) -> None:
+        self._channel = self._node.peers.channel("inbound reports", self._take_relayed)
+        self._node.observers.on_applied.append(self._note_losses)
 
     def services(self) -> set[ServiceName]:
-        """Return the services that are enforced, or have a report or a lost instance."""
         return {*self._node.catalog.enforced, *self._reports, *self._lost}
 
     def is_used_by(self, service: ServiceName) -> bool:
-        """Return True if a service is enforced or has an inbound proxy."""
         return service in self._node.catalog.enforced or service in self._reports
 
     def add(self, report: InboundReport) -> None:
@@ -170,7 +161,7 @@ class InboundReports:
                     discard_from(self._lost, service, key)
             yield
 
-    def _find(self, key: InstanceKey) -> Received | None:
+    def _find(self, key: InstanceKey) -> _Received | None:
         service, _ = key
         return self._reports.get(service, {}).get(key)
 
@@ -190,7 +181,7 @@ class InboundReports:
             report = replace(report, callers=())
         add_count(self._callers_by_tenant, tenant, len(report.callers))
 
-        received = Received(report, self._node.clock(), owner, has_room)
+        received = _Received(report, self._node.clock(), owner, has_room)
         self._reports.setdefault(report.service, {})[key] = received
         return True
 
@@ -265,7 +256,6 @@ class ProtectionProblems:
         self._overdue: dict[ServiceName, str] = {}
         """A note on the expiry of each service's oldest certificate, if its renewal is overdue."""
         self._behind: dict[ServiceName, _Behind] = {}
-        """The instances of each service that are behind."""
         self._unenforced_since_ns: dict[ServiceName, int] = {}
         """The time since which each service is not enforced, although a file expects that."""
         self._open_to_neighbors: dict[ServiceName, str] = {}
@@ -273,6 +263,9 @@ class ProtectionProblems:
         self._reviewed_ns = 0
         """The time at which the latest review began."""
         self._task: asyncio.Task[None] | None = None
+
+    def attach(self) -> None:
+        node = self._node
         node.on_tick.append(self._tick)
         node.on_stop.append(self._close)
         node.problems.add_filtered(self._problems)

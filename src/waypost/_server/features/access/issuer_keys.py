@@ -1,12 +1,10 @@
-"""Verify JWTs with the keys of a trust rule's issuer.
+"""Fetch the keys of a trust rule's issuer, and verify JWTs with them.
 
-Keys come only from the sources that the rule names (see ``key_documents``). Headers of a
-JWT that name or contain a key, such as ``jku`` and ``jwk``, are ignored.
+The JSON Web Key Set (JWKS) comes only from the file, URL or issuer that the rule names. Headers of
+a JWT that name or contain a key, such as ``jku`` and ``jwk``, are ignored.
 
-Read the JSON Web Key Set (JWKS) of a trust rule from its file, its URL or its issuer.
-
-The functions block, and run in a thread. An issuer may be hostile, so its responses are bounded.
-The rule's bearer token is sent only to the configured URL and to the ``jwks_uri`` that the issuer
+A fetch blocks, and runs in a thread. An issuer may be hostile, so its responses are bounded. The
+rule's bearer token is sent only to the configured URL and to the ``jwks_uri`` that the issuer
 names, which has another host on Kubernetes. A redirect cannot leave the origin of either.
 """
 
@@ -230,7 +228,6 @@ class Issuer:
         self._requested_ns = clock() - RETRY_NS
         """The time at which a JWT last caused a fetch."""
         self._fetching: asyncio.Future[list[_Key]] | None = None
-        """The fetch that is in progress, if any."""
         self._failure = ""
 
     @property
@@ -250,7 +247,6 @@ class Issuer:
 
     @property
     def is_due(self) -> bool:
-        """Whether another fetch should start."""
         interval_ns = RETRY_NS if self._failure else REFRESH_NS
         return not self._fetching and self._clock() - self.attempted_ns >= interval_ns
 

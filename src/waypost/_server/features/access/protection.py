@@ -1,15 +1,10 @@
 """Tell inbound proxies who may call their services, and enforce mutual TLS without losing a caller.
 
-An *admission* tells a proxy whether mutual TLS is enforced, and lists the identities that may call
-the service, each with its *stamp*. The stamp is a value in an identity's certificates. It is
-replaced to revoke them all.
-
 The inbound proxy in front of each instance polls for its admission. Each poll confirms the
 admission that the proxy applies, and reports the callers that it has seen. A service counts as
 enforced only once all of its proxies have confirmed.
 
-An instance is *unreported* if it has a proxy, but this node has no current list of its callers. It
-is *lost* if it is no longer registered, but may still be running.
+An instance is *unreported* if it has a proxy, but this node has no current list of its callers.
 """
 
 import asyncio
@@ -102,9 +97,7 @@ class _Tally(NamedTuple):
     """A comparison of the reports of a service's instances with its current admission."""
 
     unconfirmed: list[str]
-    """The ids of the instances whose progress is ``UNCONFIRMED``."""
     outdated: list[str]
-    """The ids of the instances whose progress is ``OUTDATED``."""
     reports: list[InboundReport]
     """The reports of the registered instances."""
     total: int
@@ -119,8 +112,10 @@ class ServiceProtection:
         self._node = registry.node
         self._reports = InboundReports(self._node)
         self._stamps: dict[ServiceName, _CachedStamps] = {}
-        # The object registers itself with the node, so no reference is needed.
-        ProtectionProblems(self._node, self._reports, self._admission)
+
+    def attach(self) -> None:
+        self._reports.attach()
+        ProtectionProblems(self._node, self._reports, self._admission).attach()
 
     # Inbound proxies
 

@@ -19,6 +19,7 @@ from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost._server.registry.auth.token_expiry import has_passed
 from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.peers import Channel
 from waypost._server.runtime.problems import listed
 from waypost._server.tenants import SharedLimit
 
@@ -43,7 +44,6 @@ class _Refusal(NamedTuple):
     """The refusals of one identity."""
 
     last_s: float
-    """The time of the latest refusal."""
     grace_ends_s: float
     """The end of the grace period, in which a refusal is ignored if there is a valid token."""
     valid_until_ms: float
@@ -51,10 +51,9 @@ class _Refusal(NamedTuple):
 
 
 class RefusedLogins:
-    """The recent refusals of expired tokens and JWTs."""
-
-    def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
-        self._node = node = registry.node
+    def __init__(self, registry: NodeRegistry) -> None:
+        self._registry = registry
+        self._node = registry.node
         self._refusals: dict[str, _Refusal] = {}
         self._shares = SharedLimit(IDENTITIES_MAX)
         """Limits the size of ``_refusals``, and divides that limit among the tenants."""
@@ -64,8 +63,12 @@ class RefusedLogins:
         """The latest problem of any peer for each subject, and the time of its arrival."""
 
         self._reviewed_s = -inf
+        self._channel: Channel
+
+    def attach(self, issuers: TrustedIssuers) -> None:
+        node = self._node
         self._channel = node.peers.channel("refused logins", self._take_relayed)
-        registry.connection_tracker.on_expired_token.append(self._on_expired_token)
+        self._registry.connection_tracker.on_expired_token.append(self._on_expired_token)
         issuers.on_expired_jwt.append(self._record)
         node.on_tick.append(self._review)
         node.problems.add(self._problems, is_private=True)

@@ -5,7 +5,7 @@ or agent. If the node limited the failures per address, a forger could block all
 
 Instead, ``trusted_issuers`` checks every JWT once without waiting. Only a JWT that fails that check
 waits in this module's queue for further checks, which try new keys and find the reason for a
-refusal. The queue may use only a share of the CPU time. An *account* is the sender of a JWT: its
+refusal. The queue may use only a share of the CPU time. The account of a JWT's sender is its
 identity if it has one already, and otherwise its address.
 """
 

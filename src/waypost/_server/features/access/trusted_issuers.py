@@ -1,39 +1,20 @@
 """Find the trust rule that accepts a JWT.
 
-A JWT is verified in up to two stages:
+A *candidate* is a rule whose issuer and claims match a JWT. The signature is then verified in up to
+two stages:
 
 1. A quick check tries the cached keys. Most valid JWTs are accepted here.
 2. Any other JWT waits in the rate-limited queue of ``signature_checks``. This stage may fetch new
    keys, and finds the reason for a refusal.
 
-A *candidate* is a rule whose issuer and claims match a JWT, before the signature is checked. A
-rule's *key source* says where its keys come from, and several rules may share one.
+There can be several candidates, because two clusters may use the same issuer name with different
+keys. The signing key normally shows which rule is meant. However, keys are public, so the key set
+of one rule may contain a copy of another rule's key. The choice therefore follows two principles:
 
-Keys are public, so several sources may contain the key that has signed a JWT. Normally, the oldest
-candidate with that key gets the login (see ``rule_choice``). A newer candidate must therefore wait
-until up-to-date keys show that the older ones lack the key.
-
-The module ``issuers`` is imported only where it is used. It needs the JWT libraries, which load
-slowly and which most nodes never use. ``IssuerCache.begin_import`` loads it in a thread.
-
-Keep the keys of the trust rules' issuers loaded.
-
-Every node loads the keys in the background, so that it reports a broken issuer before a login
-fails, and has recent keys when an outage of the issuer begins.
-
-A rule's *key source* says where its keys come from. All rules with the same source share one
-``Issuer``.
-
-Choose among the trust rules that match the claims of one JWT.
-
-Several rules can match, because two clusters may use the same issuer name with different keys. The
-signing key normally shows which rule is meant. However, keys are public, so the key set of one rule
-may contain a copy of another rule's key. The choice therefore follows two principles:
-
-1. The oldest rule that has the signing key gets the login. A newer rule gets it only if all older
-   rules are known to lack that key.
+1. The oldest rule that has the signing key gets the login. A newer rule gets it only if up-to-date
+   keys show that all older rules lack that key.
 2. Once a newer rule has won in this way, it stays ahead of those older rules for that key. The log
-   records this as a *precedent* of the newer rule.
+   stores this as a *precedent* of the newer rule.
 
 For example, rule A is older than rule B, and only B has the key K. The first login with K must wait
 for A's current keys, to confirm that A lacks K. Later logins with K go to B directly, even if A's
@@ -41,6 +22,10 @@ issuer is down or has copied K.
 
 A rule's ``since`` is the serial number at which it was added or last widened. A lower number means
 an older rule. No two rules have the same number, so a precedent also uses it to identify a rule.
+
+Every node loads the keys in the background, so that it reports a broken issuer before a login
+fails, and has recent keys when an outage of the issuer begins. ``issuer_keys`` is imported late,
+because it needs the JWT libraries, which load slowly and which most nodes never use.
 """
 
 import asyncio
@@ -81,87 +66,12 @@ if TYPE_CHECKING:
 _SECOND_NS: Final = 1_000_000_000
 
 
-class IssuerCache:
-    """The issuers of a node's trust rules, by key source."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._issuers: dict[tuple[str, ...], Issuer] = {}
-        self._import: asyncio.Future[object] | None = None
-        """The import of ``issuers`` and its libraries, or None until a rule needs them."""
-        self._ticked_ns = node.clock()
-        node.on_tick.append(self._tick)
-        node.problems.add(self._problems, is_private=True)
-
-    @property
-    def is_empty(self) -> bool:
-        return not self._issuers
-
-    def find(self, rule: TrustRule) -> "Issuer | None":
-        """Return a rule's issuer, or None if it has not been created yet."""
-        return self._issuers.get(rule.key_source)
-
-    def begin_import(self) -> "asyncio.Future[object]":
-        """Import the libraries in a thread. They load slowly, and most nodes never need them."""
-        if self._import is None:
-            self._import = asyncio.get_running_loop().run_in_executor(
-                None, import_module, "waypost._server.features.access.issuer_keys"
-            )
-        return self._import
-
-    def of_rule(self, rule: TrustRule) -> "Issuer":
-        """Return a rule's issuer, creating it if necessary. Await ``begin_import`` first."""
-        from waypost._server.features.access.issuer_keys import Issuer
-
-        source = rule.key_source
-        if source not in self._issuers:
-            self._issuers[source] = Issuer(rule, self._node.clock)
-        return self._issuers[source]
-
-    def _tick(self) -> None:
-        """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
-        now_ns = self._node.clock()
-        if now_ns - self._ticked_ns < _SECOND_NS:
-            return
-        self._ticked_ns = now_ns
-
-        rules = self._node.catalog.identities.rules.values()
-        if rules and not self.begin_import().done():
-            return
-
-        self._issuers = {rule.key_source: self.of_rule(rule) for rule in rules}
-        # Start only one fetch per second, because each takes CPU time to load the CAs.
-        if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
-            min(due, key=lambda issuer: issuer.attempted_ns).fetch()
-
-    def _problems(self) -> list[NodeProblem]:
-        if self._node.is_cut_off:
-            return []
-
-        problems: list[NodeProblem] = []
-        for rule in self._node.catalog.identities.rules.values():
-            issuer = self.find(rule)
-            if issuer is not None and issuer.failure:
-                effect = "use cached keys for now" if issuer.has_keys else "fail"
-                message = (
-                    f"Cannot load the keys of the trust rule {rule.name!r} ({issuer.failure}), so "
-                    f"its logins {effect}. Repair the issuer or the rule's files on this node."
-                )
-                severity: Severity = "warning" if issuer.has_keys else "error"
-                problems.append(
-                    NodeProblem("LoginFailing", severity, message, rule.name, scope="clients")
-                )
-        return problems
-
-
-class Candidate(NamedTuple):
-    """A rule that matches the claims of a JWT whose signature has not been checked yet."""
-
+class _Candidate(NamedTuple):
     rule: TrustRule
     match: Match
 
 
-class Choice(NamedTuple):
+class _Choice(NamedTuple):
     """The rule that gets a login."""
 
     rule: TrustRule
@@ -171,8 +81,8 @@ class Choice(NamedTuple):
 
 
 def choose(
-    candidates: Sequence[Candidate], signers: Mapping[str, str], lacking: Container[str]
-) -> Choice | None:
+    candidates: Sequence[_Candidate], signers: Mapping[str, str], lacking: Container[str]
+) -> _Choice | None:
     """Return the rule that gets a login, or None if the results so far do not justify any.
 
     A rule that is in neither ``signers`` nor ``lacking`` may still turn out to have the key. Until
@@ -193,7 +103,7 @@ def choose(
             # ``ahead`` can include newer rules that have a precedent. Only a win over an older rule
             # is recorded.
             older = [other for other in ahead if other.since < rule.since]
-            return Choice(rule, match, tuple(_precedent(loser, key) for loser in older))
+            return _Choice(rule, match, tuple(_precedent(loser, key) for loser in older))
     return None
 
 
@@ -219,25 +129,24 @@ def _has_audience(claims: dict[str, Any], audience: str) -> bool:
     return audience in claimed if isinstance(claimed, list) else audience == claimed
 
 
-def _match(rule: TrustRule, payload: dict[str, Any]) -> Candidate | NearMiss:
-    """Compare the claims of a JWT with those that a rule requires."""
+def _match(rule: TrustRule, payload: dict[str, Any]) -> _Candidate | NearMiss:
     claims = select_claims(payload, ["sub", *dict(rule.globs)])
     match = match_claims(rule, claims)
     if isinstance(match, Match):
-        return Candidate(rule, match)
+        return _Candidate(rule, match)
     return NearMiss(rule, claims, match.unmet)
 
 
-def _one_per_source(claims: dict[str, Any], candidates: list[Candidate]) -> list[Candidate]:
+def _one_per_key_source(claims: dict[str, Any], candidates: list[_Candidate]) -> list[_Candidate]:
     """Keep one candidate per key source: the first with the JWT's audience, or else the first.
 
     Rules with one source have the same keys, so the others would only repeat its signature check.
     """
 
-    def lacks_audience(candidate: Candidate) -> bool:
+    def lacks_audience(candidate: _Candidate) -> bool:
         return not _has_audience(claims, candidate.rule.audience)
 
-    first: dict[tuple[str, ...], Candidate] = {}
+    first: dict[tuple[str, ...], _Candidate] = {}
     for candidate in sorted(candidates, key=lacks_audience):
         first.setdefault(candidate.rule.key_source, candidate)
     return list(first.values())
@@ -285,18 +194,26 @@ def _likelihood(login: _Login, refusal: _Refusal) -> tuple[bool, ...]:
 
 
 class TrustedIssuers:
-    """The issuers of a node's trust rules."""
+    """The issuers of a node's trust rules, with one ``Issuer`` for each key source."""
 
     def __init__(self, node: Node) -> None:
         self.on_expired_jwt: list[Callable[[str], None]] = []
         """Callbacks that receive the identity of each JWT whose only fault is its age."""
         self._node = node
-        self._issuers = IssuerCache(node)
+        self._issuers: dict[tuple[str, ...], Issuer] = {}
+        self._import: asyncio.Future[object] | None = None
+        """The import of ``issuer_keys`` and its libraries, or None until a rule needs them."""
+        self._ticked_ns = node.clock()
         self._checks = SignatureChecks()
         self._log = RefusalLog(node.clock)
 
-    async def verify(self, text: str, sender: str) -> Choice:
-        """Return the rule that gets a JWT's login (see ``rule_choice``), and the matched claims.
+    def attach(self) -> None:
+        """Keep the keys loaded in the background, and report the issuers that fail."""
+        self._node.on_tick.append(self._tick)
+        self._node.problems.add(self._problems, is_private=True)
+
+    async def verify(self, text: str, sender: str) -> _Choice:
+        """Return the rule that gets a JWT's login, and the matched claims.
 
         Raises:
             Unauthenticated: No rule accepts the JWT.
@@ -314,16 +231,18 @@ class TrustedIssuers:
             if not candidates:
                 closest = min(misses, key=NearMiss.distance, default=None)
                 raise await self._no_rule(login, closest)
-            return await self._choose(login, _one_per_source(login.payload, candidates))
+            return await self._choose(login, _one_per_key_source(login.payload, candidates))
 
-    async def _match_rules(self, payload: dict[str, Any]) -> tuple[list[Candidate], list[NearMiss]]:
+    async def _match_rules(
+        self, payload: dict[str, Any]
+    ) -> tuple[list[_Candidate], list[NearMiss]]:
         """Split the rules of a JWT's issuer into those that match its claims and the others."""
-        candidates = list[Candidate]()
+        candidates = list[_Candidate]()
         misses = list[NearMiss]()
         for rule in self._rules_of_issuer(payload):
             await pause()  # Let other requests run.
             result = _match(rule, payload)
-            if isinstance(result, Candidate):
+            if isinstance(result, _Candidate):
                 candidates.append(result)
             else:
                 misses.append(result)
@@ -339,24 +258,24 @@ class TrustedIssuers:
         accepted = await self._accepted_at_once(text)
         return f"{accepted.match.name}@{accepted.rule.name}" if accepted else ""
 
-    async def _accepted_at_once(self, text: str) -> Choice | None:
+    async def _accepted_at_once(self, text: str) -> _Choice | None:
         """Run the quick check, with at most one signature check for each key source.
 
         This check bypasses the queue, because a forger could otherwise delay or block the valid
         logins from its address by filling the queue. Its time counts toward the sender's turn in
         the scheduler, like that of any other request.
         """
-        if self._issuers.is_empty:  # The libraries may not be imported yet.
+        if not self._issuers:  # The libraries may not be imported yet.
             return None
         from waypost._server.features.access.issuer_keys import unverified_claims
 
         with suppress(Unauthenticated):
             validate_jwt_size(text)
             payload = unverified_claims(text)
-            candidates = _one_per_source(payload, await self._candidates_with_audience(payload))
+            candidates = _one_per_key_source(payload, await self._candidates_with_audience(payload))
 
             for rule, _ in candidates:
-                issuer = self._issuers.find(rule)
+                issuer = self._issuers.get(rule.key_source)
                 key = issuer.accepting_key(text, rule) if issuer else ""
                 if not key:
                     continue
@@ -366,14 +285,14 @@ class TrustedIssuers:
                     return choice
         return None
 
-    async def _candidates_with_audience(self, payload: dict[str, Any]) -> list[Candidate]:
+    async def _candidates_with_audience(self, payload: dict[str, Any]) -> list[_Candidate]:
         """Return the candidates for the quick check, which ignores rules for other audiences."""
-        candidates = list[Candidate]()
+        candidates = list[_Candidate]()
         for rule in self._rules_of_issuer(payload):
             if _has_audience(payload, rule.audience):
                 await pause(Priority.INPUT)  # Let other requests run.
                 result = _match(rule, payload)
-                if isinstance(result, Candidate):
+                if isinstance(result, _Candidate):
                     candidates.append(result)
         return candidates
 
@@ -386,7 +305,7 @@ class TrustedIssuers:
                 )
             validate_jwt_size(text)
             # All logins share the import, so canceling this one must not cancel it.
-            await asyncio.shield(self._issuers.begin_import())
+            await asyncio.shield(self._begin_import())
             from waypost._server.features.access.issuer_keys import unverified_claims
 
             await pause()
@@ -409,7 +328,7 @@ class TrustedIssuers:
             return not_admitted(self._node, message)
 
         # Only a client whose JWT is genuine learns which of its claims does not match.
-        is_genuine = partial(self._issuers.of_rule(miss.rule).has_signed, login.text, miss.rule)
+        is_genuine = partial(self._issuer_of(miss.rule).has_signed, login.text, miss.rule)
         if await login.in_turn(is_genuine):
             self._log.write(login.sender, miss.for_log(), miss.rule.name)
             message = miss.for_client()
@@ -417,7 +336,7 @@ class TrustedIssuers:
             self._log.write(login.sender, f"{miss.for_log()} Its signature is not verified.")
         return not_admitted(self._node, message)
 
-    async def _choose(self, login: _Login, candidates: list[Candidate]) -> Choice:
+    async def _choose(self, login: _Login, candidates: list[_Candidate]) -> _Choice:
         """Try all sources of keys at once, and wait only for those that can change the choice."""
         # Only the rules with the JWT's audience can get the login. The others are tried only to
         # explain a refusal.
@@ -443,10 +362,10 @@ class TrustedIssuers:
                 task.cancel()
         raise self._no_choice(login, eligible, results)
 
-    async def _check(self, login: _Login, candidate: Candidate, results: _Results) -> None:
+    async def _check(self, login: _Login, candidate: _Candidate, results: _Results) -> None:
         """Verify a JWT with the keys of one candidate, and add the result to ``results``."""
         rule, match = candidate
-        issuer = self._issuers.of_rule(rule)
+        issuer = self._issuer_of(rule)
         try:
             results.signers[rule.name] = await issuer.verify(login.text, rule, login.in_turn)
         except (Unauthenticated, Unavailable) as error:
@@ -456,7 +375,7 @@ class TrustedIssuers:
                 results.lacking.add(rule.name)
 
     def _no_choice(
-        self, login: _Login, eligible: list[Candidate], results: _Results
+        self, login: _Login, eligible: list[_Candidate], results: _Results
     ) -> WaypostError:
         """Log why no candidate gets a login, and return the error for its client."""
         # Rules can differ in their leeway, so a JWT that one rule accepts may have expired for
@@ -492,9 +411,61 @@ class TrustedIssuers:
 
     async def load(self, rule: TrustRule) -> str:
         """Load a rule's keys now. Return the reason for a failure, or "" if they were loaded."""
-        await asyncio.shield(self._issuers.begin_import())
+        await asyncio.shield(self._begin_import())
         from waypost._server.features.access.issuer_keys import STUCK_S
 
-        issuer = self._issuers.of_rule(rule)
+        issuer = self._issuer_of(rule)
         await asyncio.wait([issuer.fetch()], timeout=STUCK_S + 1)
         return issuer.failure
+
+    def _begin_import(self) -> "asyncio.Future[object]":
+        """Import the libraries in a thread. They load slowly, and most nodes never need them."""
+        if self._import is None:
+            self._import = asyncio.get_running_loop().run_in_executor(
+                None, import_module, "waypost._server.features.access.issuer_keys"
+            )
+        return self._import
+
+    def _issuer_of(self, rule: TrustRule) -> "Issuer":
+        """Return a rule's issuer, creating it if necessary. Await ``_begin_import`` first."""
+        from waypost._server.features.access.issuer_keys import Issuer
+
+        key_source = rule.key_source
+        if key_source not in self._issuers:
+            self._issuers[key_source] = Issuer(rule, self._node.clock)
+        return self._issuers[key_source]
+
+    def _tick(self) -> None:
+        """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
+        now_ns = self._node.clock()
+        if now_ns - self._ticked_ns < _SECOND_NS:
+            return
+        self._ticked_ns = now_ns
+
+        rules = self._node.catalog.identities.rules.values()
+        if rules and not self._begin_import().done():
+            return
+
+        self._issuers = {rule.key_source: self._issuer_of(rule) for rule in rules}
+        # Start only one fetch per second, because each takes CPU time to load the CAs.
+        if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
+            min(due, key=lambda issuer: issuer.attempted_ns).fetch()
+
+    def _problems(self) -> list[NodeProblem]:
+        if self._node.is_cut_off:
+            return []
+
+        problems: list[NodeProblem] = []
+        for rule in self._node.catalog.identities.rules.values():
+            issuer = self._issuers.get(rule.key_source)
+            if issuer is not None and issuer.failure:
+                effect = "use cached keys for now" if issuer.has_keys else "fail"
+                message = (
+                    f"Cannot load the keys of the trust rule {rule.name!r} ({issuer.failure}), so "
+                    f"its logins {effect}. Repair the issuer or the rule's files on this node."
+                )
+                severity: Severity = "warning" if issuer.has_keys else "error"
+                problems.append(
+                    NodeProblem("LoginFailing", severity, message, rule.name, scope="clients")
+                )
+        return problems

@@ -1,8 +1,5 @@
 """Exchange the JWT of a workload for a short-lived token.
 
-A trust rule accepts the JWT and extracts a *name* from its claims. The workload then has the
-*identity* ``name@rule``. The *subject* is the claim ``sub``. Several subjects can share a name.
-
 A login receives one of three kinds of token:
 
 1. A *shared token with claims* is the normal case. Cluster time is divided into periods of a third
@@ -64,7 +61,7 @@ class _Login(NamedTuple):
     rule: TrustRule
     """The rule ``as_issued``, which omits the fields that logins change."""
     precedents: tuple[str, ...]
-    """Records that older rules lack the JWT's key, to store with the rule (see ``rule_choice``)."""
+    """The precedents to store with the rule, which say that older rules lack the JWT's key."""
     name: str
     """The name that the rule has extracted from the claims. The identity is ``name@rule``."""
     subject: str
@@ -87,12 +84,12 @@ def _span_ms(rule: TrustRule) -> int:
 
 
 class WorkloadLogins:
-    """The logins with a JWT that a node accepts."""
-
     def __init__(self, registry: NodeRegistry, issuers: TrustedIssuers) -> None:
         self._registry = registry
         self._node = registry.node
         self.issuers = issuers
+
+    def attach(self) -> None:
         self._node.problems.add(self._problems, is_private=True)
 
     async def log_in(self, text: str, client: ClientInfo, *, is_shared: bool = True) -> LoginToken:

@@ -1,7 +1,6 @@
 """Tell agents which health checks to run on their machines, and commit their results.
 
 A check that no agent will report on is made critical, so that it does not keep an outdated status.
-The *owner* of a check is the identity that has registered it.
 """
 
 import asyncio
@@ -42,16 +41,12 @@ _NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of i
 
 
 class _SizedCheck(NamedTuple):
-    """A check that an agent should run, with its owner and its encoded size."""
-
     owner: str
     size: int
     state: CheckState
 
 
 class MachineChecks:
-    """The operations on the checks that agents run."""
-
     def __init__(self, registry: NodeRegistry, machines: Machines) -> None:
         self._node = registry.node
         self._machines = machines
@@ -230,7 +225,6 @@ def _is_reported_as_failed(state: CheckState) -> bool:
 
 
 def _run_by_agent(name: NodeName, states: list[CheckState]) -> list[CheckState]:
-    """Return the checks that the named agent runs."""
     probed = list[CheckState]()
     for state in states:
         agent, _origin = agent_of(state.check)

@@ -1,6 +1,5 @@
 """Decide which agent has a machine's name, and remove the machines that are gone.
 
-A machine's *session* is a TTL check, which the agent on that machine renews by sending *reports*.
 A report identifies its sender by two random values:
 
 - The *key* is stored in the agent's data directory, so it survives restarts. The agent's public id
@@ -59,13 +58,10 @@ ALIVE_OUTPUT: Final = "Agent alive and reachable"
 
 
 def require_removal(name: NodeName) -> None:
-    """Raise ``Denied`` unless the current principal may remove a machine."""
     require_request(wire.AGENT_REPORT, "remove the machine", name)
 
 
 class Machines:
-    """The operations that add and remove the machines of agents."""
-
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node

@@ -1,21 +1,16 @@
-"""The sessions of the machines that run ``waypost agent``.
+"""Open and renew the sessions of agents, and tell each agent which of its cached data is outdated.
 
-A session is the TTL check ``serfHealth`` of the agent's machine. Renewing it therefore writes
-nothing to the log. When it expires, the machine's lock sessions end and its instances count as
-unresponsive (see ``catalog.eviction``). ``machines`` decides which agent may have a session.
+A renewal writes nothing to the log. When a session expires, the machine's lock sessions end and its
+instances count as unresponsive.
 
-The agent renews its session with a *report*. A busy machine must not lose its session, so the cost
-of a report does not grow with the number of instances and checks. For the same reason, a report is
-exempt from the limits on the agent's other requests, such as check results and DNS queries.
+A busy machine must not lose its session, so the cost of a report does not grow with the number of
+instances and checks. For the same reason, a report is exempt from the limits on the agent's other
+requests, such as check results and DNS queries.
 
-The response to a report tells the agent which of its cached data is outdated. For services, it has
-a ``ChangeSummary``. For the machine's *listing* (its instances and checks), it has a version.
-
-Maintain the summary of changes, from which an agent finds its outdated cache entries.
-
-The summary consists of a random *epoch*, followed by one-byte counters (see ``change_counters``).
-A counter increases when one of the services that map to it changes. A new epoch tells the agents
-that any cached data may be outdated.
+The response has a version of the machine's listing, and a summary of the changes to services. The
+summary consists of a random *generation*, followed by one-byte counters (see ``change_counters``).
+A counter increases when one of the services that map to it changes. A new generation tells the
+agents that any cached data may be outdated.
 """
 
 import secrets
@@ -73,7 +68,7 @@ _VERSION_BYTES: Final = 8
 """The size of a listing's random version, with which two versions practically never collide."""
 
 
-class ChangeSummary:
+class _ChangeSummary:
     """A node's summary of changes.
 
     Maintaining the summary slows writes, so it stays empty until the first agent asks for it.
@@ -130,14 +125,12 @@ class ForwardingAgent(msgspec.Struct, frozen=True):
 
 
 class AgentOperations:
-    """The operations that a node performs for agents."""
-
     def __init__(self, registry: NodeRegistry, checks: CheckOperations) -> None:
         self._node = registry.node
         self._checks = checks
         self.machines = Machines(registry)
         self.machine_checks = MachineChecks(registry, self.machines)
-        self._changes = ChangeSummary(registry)
+        self._changes = _ChangeSummary(registry)
 
     async def report(self, report: agent_wire.AgentReport) -> agent_wire.AgentState:
         """Open or renew an agent's session."""

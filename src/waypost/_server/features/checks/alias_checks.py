@@ -1,19 +1,8 @@
-"""Reevaluate the alias checks of this node when the service that they mirror changes.
+"""Evaluate the alias checks, which have no probe and mirror the health of a *target* instance.
 
-An alias check has no probe. Its status is the health of another instance (see ``alias``).
-
-Evaluate alias checks, which mirror the health of another instance, called the *target*.
-
-An instance is *suspect* if its renewals or responses have stopped, but no failure is confirmed. The
-result of a check is *silent* if it is critical only for such a lack of response.
-
-================================= ==================================
-The target                        Result of the alias check
-================================= ==================================
-Passing or warning                The same status
-Passing or warning, but suspect   Critical and silent
-Any other health, or unregistered Critical
-================================= ==================================
+A passing or warning target gives the check the same status, or makes it critical and silent if the
+target is suspect. Any other health, or an unregistered target, makes the check critical. A check is
+evaluated again whenever its target's service changes.
 """
 
 import asyncio
@@ -38,7 +27,6 @@ class _TargetState(NamedTuple):
 
 
 def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
-    """Return the result of an alias check, based on the health of its target instance."""
     target_name = state.check.target
     service, instance_id = alias_target(state.check)
     target = catalog.find(service, instance_id)
@@ -46,10 +34,10 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
         return ProbeResult("critical", f"Instance {target_name} is not registered.")
 
     target_checks = catalog.checks.instances.get((service, instance_id))
-    owner = catalog.find(state.service, state.id)  # The instance that has the alias check
-    is_on_same_node = owner is not None and owner.instance.node == target.instance.node
+    checked = catalog.find(state.service, state.id)  # The instance that has the alias check
+    is_on_same_node = checked is not None and checked.instance.node == target.instance.node
     if target_checks is not None and is_on_same_node:
-        # The node's checks already apply to the owner, so the alias check leaves them out.
+        # The node's checks already apply to that instance, so the alias check leaves them out.
         health, is_suspect = _state_without_node_checks(target, target_checks)
     else:
         health = target.health
@@ -85,13 +73,7 @@ class AliasChecks:
     def __init__(
         self, node: Node, evaluate: Callable[[RosterEntry], None], tasks: "set[asyncio.Task[None]]"
     ) -> None:
-        """Start without checks.
-
-        Args:
-            node: The node that runs the checks.
-            evaluate: Computes the current result of a check, and reports it if it has changed.
-            tasks: The set that holds this object's background task, for the owner to cancel it.
-        """
+        """``evaluate`` reports a check's result if it is new. The runner cancels ``tasks``."""
         self._node = node
         self._evaluate = evaluate
         self._tasks = tasks

@@ -1,4 +1,4 @@
-"""Even distribution of health checks across the live cluster members.
+"""Distribute the health checks evenly across the live members of the cluster.
 
 The members do not coordinate. Each computes the same assignment by rendezvous hashing (Thaler and
 Ravishankar, "Using name-based mappings to increase hit rates", 1998), in which every member gets a
@@ -17,8 +17,6 @@ machine. Such a target needs special handling:
   ignored, because the machine is then still up.
 - If the machine has no registry node, the probe connects to the machine's address
   (``host_behind_loopback``). The probing node's own loopback would report on the wrong machine.
-
-Track the cluster members that share the work of running the health checks.
 """
 
 from collections.abc import Sequence
@@ -65,7 +63,7 @@ def _factor(member: str) -> int:
     return seed_of("member", member) | 1
 
 
-def owner_of(seed: int, members: Sequence[str]) -> str:
+def member_for(seed: int, members: Sequence[str]) -> str:
     """Return the member that runs the check with this seed, or "" if there are no members."""
 
     def score(member: str) -> tuple[int, str]:

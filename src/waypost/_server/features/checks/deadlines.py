@@ -1,22 +1,13 @@
-"""Expire the TTL checks that are not renewed in time.
+"""Expire the TTL checks that are not renewed, and remove what has stayed critical for too long.
 
-A client must renew a TTL check regularly. A renewal that confirms the current status only moves a
-deadline in memory, and is not written to the log. An expired check becomes critical and *silent*,
-which means that the provider may be alive but unable to reach the registry. ``catalog.eviction``
-decides whether its instances stay in use.
-
-An *agent* is a process that serves the providers on one machine. Its *session* is a TTL check of
-that machine, which the agent renews for as long as it runs.
-
-Deregister the instances and machines whose checks have stayed critical for too long.
+A renewal that confirms the current status only moves a deadline in memory, and is not written to
+the log. An expired check becomes critical and silent.
 
 A check with ``deregister_after_ms`` is *reaped* once it has been critical for that long: its
-instance is removed, or its machine if the check is the session of an agent.
-
-A wrong removal is often permanent, because many providers never register again. The wait therefore
-begins again whenever a good result could not have arrived, for example while the check's agent is
-down. It also begins again while ``catalog.eviction`` keeps a *silent* instance in use, which is
-one that the registry cannot reach but that may be alive.
+instance is removed, or its machine if the check is the session of an agent. A wrong removal is
+often permanent, because many providers never register again. The wait therefore begins again
+whenever a good result could not have arrived, for example while the check's agent is down. It also
+begins again while the catalog keeps a silent instance in use.
 """
 
 import asyncio
@@ -31,7 +22,7 @@ from waypost._protocol.health_checks import (
     is_live_agent,
 )
 from waypost._protocol.native.commands import ReapCheck, RemoveMachine
-from waypost._server.features.checks.results import RETRY_S, Proposals
+from waypost._server.features.checks.results import RETRY_S, Results
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
 from waypost.model import InstanceKey, is_resolvable
@@ -58,9 +49,9 @@ Without it, a registry that restarts daily would never finish a wait of several 
 class TtlChecks:
     """Tracks the deadlines of the TTL checks that are assigned to this node."""
 
-    def __init__(self, node: Node, proposals: Proposals) -> None:
+    def __init__(self, node: Node, results: Results) -> None:
         self._node = node
-        self._proposals = proposals
+        self._results = results
         self._loop = asyncio.get_running_loop()
 
     def start(self, entry: RosterEntry) -> None:
@@ -72,7 +63,7 @@ class TtlChecks:
         """Restart the TTL without a write. Return False if the renewal needs one."""
         if self._node.is_cut_off:
             return False
-        state = self._proposals.state_of(entry)
+        state = self._results.state_of(entry)
         if state is None or state.status == "critical" or entry.is_proposing:
             # The check may have just expired. A renewal would then change the check's status, and
             # that requires a log write.
@@ -89,7 +80,7 @@ class TtlChecks:
         """Expire a TTL check if it was not renewed in time, and reschedule the check's timer."""
         now_s = self._loop.time()
         late_s = now_s - entry.due_s
-        state = self._proposals.state_of(entry)
+        state = self._results.state_of(entry)
         ttl_ms = entry.state.check.ttl_ms
         can_expire = state is not None and state.status != "critical"
 
@@ -116,7 +107,7 @@ class TtlChecks:
         else:
             last = f" Last output: {state.output}" if state.output else ""
             why = f"TTL expired after {ttl_ms / 1000:g} s without a report.{last}"
-        self._proposals.report(entry, ProbeResult("critical", why, is_silent=True))
+        self._results.report(entry, ProbeResult("critical", why, is_silent=True))
 
     def _may_be_held_by_agent(self, entry: RosterEntry) -> bool:
         """Return True if an agent may have a timely renewal that it could not deliver yet.
@@ -157,10 +148,10 @@ class Reaper:
     recover at the moment, or proposes the removal if the deadline has passed.
     """
 
-    def __init__(self, node: Node, proposals: Proposals, lacks_member: Callable[[], bool]) -> None:
-        """Create the object. ``lacks_member`` returns True while a cluster member is down."""
+    def __init__(self, node: Node, results: Results, lacks_member: Callable[[], bool]) -> None:
+        """``lacks_member`` returns True while a cluster member is down."""
         self._node = node
-        self._proposals = proposals
+        self._results = results
         self._lacks_member = lacks_member
         self._loop = asyncio.get_running_loop()
 
@@ -194,7 +185,7 @@ class Reaper:
         """Propose the removal if it is due, and poll again while the status is unchanged."""
         # ``entry.state`` may lag behind the catalog. If the status has changed there, stop polling.
         # The runner calls ``arm`` again when it copies the new state into the entry.
-        current = self._proposals.state_of(entry)
+        current = self._results.state_of(entry)
         if current is None:
             return
         is_same_outage = current.status == "critical" and current.since_ms == entry.state.since_ms
@@ -205,7 +196,7 @@ class Reaper:
         if not self._can_receive_results(current) or self._has_silent_instance_in_use(current):
             self.restart(entry, after_outage=True)
         elif self._loop.time() >= entry.reap_from_s:
-            self._proposals.offer(entry, _removal_of(current))
+            self._results.offer(entry, _removal_of(current))
 
     def _can_receive_results(self, state: CheckState) -> bool:
         """Return False if an agent or a node that may deliver the check's results is down."""
@@ -236,7 +227,6 @@ def _is_instance_check(state: CheckState) -> bool:
 
 
 def _removal_of(state: CheckState) -> ReapCheck | RemoveMachine:
-    """Return the command that removes the instance or the machine that a check belongs to."""
     if _is_instance_check(state):
         return ReapCheck(state.service, state.id, state.check.id, state.since_ms)
     return RemoveMachine(state.node, state.revision)

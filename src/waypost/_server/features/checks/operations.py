@@ -50,8 +50,6 @@ from waypost.model import InstanceId, Revision, ServiceName
 
 
 class CheckOperations:
-    """The operations on health checks and catalog nodes that all APIs share."""
-
     def __init__(
         self, registry: NodeRegistry, runner: CheckRunner, allowed: AllowedAddresses
     ) -> None:
@@ -103,7 +101,6 @@ class CheckOperations:
         )
 
     async def drop(self, service: ServiceName, instance_id: InstanceId, check_id: str) -> Revision:
-        """Remove a check from an instance."""
         return await self._write(DropCheck(service, instance_id, "", check_id))
 
     async def report(

@@ -1,11 +1,9 @@
 """Start the probes of this node's checks on time, within a limit on concurrent probes.
 
-If a probe is slow to complete, a *confirmation probe* starts in parallel, in a cluster from another
-member. A failure can therefore be confirmed within the interval plus the timeout (``schedule``).
-
 The concurrent probes are limited by two separate pools, called *lanes*. If a critical check's probe
 times out, the check moves to the slow lane until its target responds. Unresponsive targets
 therefore cannot delay the probes of healthy targets. Each tenant has a share of each lane.
+``schedule`` has the delays.
 """
 
 import asyncio
@@ -21,7 +19,7 @@ from waypost._protocol.health_checks import BY_AGENT, NodeName
 from waypost._server.features.checks.alias_checks import result_of_alias
 from waypost._server.features.checks.assignment import Members, is_served_by_its_agent
 from waypost._server.features.checks.prober import Prober, member_after
-from waypost._server.features.checks.results import Proposals, ResultJudge
+from waypost._server.features.checks.results import Results
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.features.checks.schedule import (
     confirmation_delay_s,
@@ -63,13 +61,13 @@ class _Lane:
 
 
 class ProbeScheduler:
-    """Runs the probes of the checks, and passes their results on to a ``ResultJudge``.
+    """Runs the probes of the checks, and passes their results on to ``Results``.
 
     The state of each check is in its ``RosterEntry``. A check cycles through three states:
 
     1. Idle. Its ``timer`` calls ``probe_now``, which at once sets the timer for the next probe.
     2. Waiting (``is_waiting``), only if its lane is full. It starts when a slot is released.
-    3. Probing (``probes`` has one or two tasks). Each task passes its result to the judge.
+    3. Probing (``probes`` has one or two tasks). Each task passes its result to ``Results.take``.
 
     If the timer fires in state 2 or 3, it only sets ``is_late``. The missed probe then starts as
     soon as the running ones have finished. ``is_mine`` becomes False when the check is removed or
@@ -88,18 +86,7 @@ class ProbeScheduler:
         tasks: "set[asyncio.Task[None]]",
         is_held: Callable[[], bool],
     ) -> None:
-        """Create the object.
-
-        Args:
-            node: The node that runs the checks.
-            members: The members that can run probes.
-            prober: Performs a single probe.
-            regular_slots: The size of the regular lane.
-            slow_slots: The size of the lane for checks that time out.
-            random: The source of the jitter between probes.
-            tasks: The set that holds the running probe tasks, for the owner to cancel them.
-            is_held: Returns True while no results may be written.
-        """
+        """The runner cancels ``tasks``. ``is_held`` is True while no results may be written."""
         self._node = node
         self._members = members
         self._prober = prober
@@ -109,8 +96,7 @@ class ProbeScheduler:
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
 
-        self.proposals = Proposals(node, is_held, self.probe_in)
-        self._judge = ResultJudge(node, self.proposals, prober.is_shared, self.probe_in)
+        self.results = Results(node, is_held, prober.is_shared, self.probe_in)
         self._has_warned = False
         """True once a warning about a skipped probe has been logged.
 
@@ -120,7 +106,6 @@ class ProbeScheduler:
         """The number of probes that have finished."""
 
     def clear_queues(self) -> None:
-        """Forget the checks that are waiting for room in a lane."""
         self._lane.waiting.clear()
         self._slow_lane.waiting.clear()
 
@@ -153,15 +138,15 @@ class ProbeScheduler:
     def _verify_agent(self, entry: RosterEntry) -> None:
         """Fail a check that an agent on the target's machine probes, if that agent is gone."""
         if not is_served_by_its_agent(self._node.catalog, entry.key, entry.state.check):
-            self._judge.take(entry, _NO_AGENT, is_from_catalog=True)
+            self.results.take(entry, _NO_AGENT, is_from_catalog=True)
 
     def _evaluate_alias(self, entry: RosterEntry) -> None:
         """Take the result of a check that mirrors another instance's health from the catalog."""
-        # The judge ignores results while a write for the check is pending. ``is_late`` makes
-        # ``Proposals`` evaluate the check again once that write has been committed.
+        # ``take`` ignores results while a write for the check is pending. ``is_late`` makes
+        # ``Results`` evaluate the check again once that write has been committed.
         entry.is_late = entry.is_proposing
         result = result_of_alias(self._node.catalog, entry.state)
-        self._judge.take(entry, result, is_from_catalog=True)
+        self.results.take(entry, result, is_from_catalog=True)
 
     def _begin_or_queue(self, entry: RosterEntry) -> None:
         times_out = entry.is_slow and entry.state.status == "critical"
@@ -238,7 +223,7 @@ class ProbeScheduler:
                 await self._node.barrier()
 
         # Remove this task now, so that ``cancel_probes`` below cancels only the other probe, and so
-        # that the judge can see whether another probe is still running.
+        # that ``take`` can see whether another probe is still running.
         task = asyncio.current_task()
         assert task is not None
         entry.probes.discard(task)
@@ -253,7 +238,7 @@ class ProbeScheduler:
         if entry.is_mine and entry.state.check is check:
             if result.status == entry.state.status:
                 entry.cancel_probes()  # There is nothing left to confirm.
-            self._judge.take(entry, result, is_from_catalog=False)
+            self.results.take(entry, result, is_from_catalog=False)
 
     def _is_blocked_from_outside(self, result: ProbeResult, home_node: NodeName) -> bool:
         """Return True if a probe may have failed only because it came from another machine.

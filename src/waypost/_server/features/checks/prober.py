@@ -1,19 +1,12 @@
 """Perform one probe of a check from the right member, and against the right address.
 
-In a cluster, a failure may be the fault of the probing node. The members therefore take turns while
-a check fails (see ``peer_probes``).
+In a cluster, a failure may be the fault of the probing node. The node that runs a check therefore
+lets the next member probe after each failure, and keeps using a member for as long as that member's
+probes succeed. It still schedules all probes and judges their results. A member only probes checks
+that are in its own catalog, and applies its own allowed addresses.
 
-A probe that gets no connection is marked ``is_silent``, which means that the route to the target
-may have failed instead of the target. The catalog may then keep the instance in use (see
-``catalog.eviction``). This module removes the mark if the target itself is the likely cause.
-
-Run a probe on another member, because a failed probe may be the fault of the probing node.
-
-The node that is responsible for a check schedules all of its probes and judges their results. After
-a failed probe, it lets the next member probe the target, and keeps using a member for as long as
-that member's probes succeed. Consecutive failures therefore come from different members.
-
-A member only probes checks that are in its own catalog, and applies its own allowed addresses.
+A probe that gets no connection is marked ``is_silent``. This module removes the mark if the target
+itself is the likely cause.
 """
 
 import logging
@@ -35,7 +28,7 @@ from waypost._server.features.checks.assignment import (
 )
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
-from waypost._server.registry.peers import PeerChannels
+from waypost._server.registry.peers import Channel, PeerChannels
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
 from waypost.errors import Unavailable, WaypostError
@@ -67,15 +60,18 @@ def member_after(member: NodeName, members: Sequence[NodeName]) -> NodeName:
 class PeerProbes:
     """Requests probes from other members, and runs the probes that they request."""
 
-    def __init__(self, node: Node, peers: PeerChannels, probes: Probes, files: int) -> None:
-        """Set up the probes. ``files`` is the open-file limit of the process."""
+    def __init__(self, node: Node, probes: Probes, files: int) -> None:
+        """``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
-        self._channel = peers.channel(PROBE, self._serve)
         self._free = min(SERVED_MAX, files // 16)
         """The number of further probes that may start for other members. Each needs a socket."""
         self._shares = SharedLimit(self._free)
         """The running probes by check owner, which limits each tenant to its share."""
+        self._channel: Channel
+
+    def attach(self, peers: PeerChannels) -> None:
+        self._channel = peers.channel(PROBE, self._serve)
 
     def can_request(self, check: Check) -> bool:
         """Return True if the check's probes may run on other members."""
@@ -97,7 +93,6 @@ class PeerProbes:
         return None if result.is_busy or result.is_forbidden else result
 
     async def _serve(self, body: bytes) -> bytes:
-        """Handle another member's request for a probe."""
         (service, instance_id, node, check_id), check = _decode_request(body)
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if state is None or state.check != check or not is_remote(check):
@@ -119,19 +114,17 @@ class PeerProbes:
 
 
 class Prober:
-    """Probes the target of a check, from this node or from another member."""
-
     def __init__(
         self, node: Node, members: Members, probes: Probes, peer_probes: PeerProbes
     ) -> None:
         self._node = node
         self._members = members
         self._probes = probes
-        self._peer_probes = peer_probes
+        self.peer_probes = peer_probes
 
     def is_shared(self, entry: RosterEntry) -> bool:
         """Return True if another member can confirm that the check's target is unreachable."""
-        return len(self._members.living) > 1 and self._peer_probes.can_request(entry.state.check)
+        return len(self._members.living) > 1 and self.peer_probes.can_request(entry.state.check)
 
     async def probe(self, entry: RosterEntry, member: NodeName, preferred: NodeName) -> ProbeResult:
         """Probe a check's target once. An unexpected error becomes a critical result.
@@ -186,7 +179,7 @@ class Prober:
         """
         result = None
         if member != self._node.name and member in self._members.living:
-            result = await self._peer_probes.request(member, entry.key, entry.state.check)
+            result = await self.peer_probes.request(member, entry.key, entry.state.check)
 
         if result is None:
             member = self._node.name

@@ -10,8 +10,7 @@ be called back, so ``BackgroundTests`` retains a failure until the client's next
 ``Reachability`` keeps a list of failures for another purpose: the diagnostics repeat those tests,
 to show the services that stay unreachable.
 
-``seen_as`` is the address from which the provider's own connection has come. An *account* is the
-name under which a client's use of the shared limits is counted.
+``seen_as`` is the address from which the provider's own connection has come.
 """
 
 import asyncio
@@ -104,7 +103,6 @@ class Reachability:
         return (test.host, test.port) == (instance.host, instance.port)
 
     def forget(self, key: InstanceKey) -> None:
-        """Discard an instance's failure, if it has one."""
         self._failed.pop(key, None)
 
     async def _repeat(self, key: InstanceKey) -> None:
@@ -173,7 +171,6 @@ class Reachability:
         return self._this_second.has_room(account)
 
     def require_room(self, account: str) -> None:
-        """Raise ``NotDialled`` if ``has_room`` is false."""
         if not self.has_room(account):
             raise NotDialled(
                 f"This node shares {TESTS_PER_S_MAX} address tests per second among its tenants, "
@@ -184,8 +181,6 @@ class Reachability:
 
 @dataclass(slots=True, eq=False)
 class _Test:
-    """A background test of one instance's address."""
-
     key: InstanceKey
     host: str
     port: int
@@ -249,7 +244,6 @@ class BackgroundTests:
         return (test.failure,)
 
     def close(self) -> None:
-        """Cancel all tests."""
         self._is_closed = True
         if self._task is not None:
             self._task.cancel()

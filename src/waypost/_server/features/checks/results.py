@@ -1,8 +1,8 @@
-"""Decide whether the result of a check is written to the log.
+"""Decide whether the result of a check is written to the log, and write it.
 
-A result that matches the current status causes no write. A different status is written once enough
-consecutive results agree on it. ``RosterEntry.streak`` counts those results: -2 means two results
-in a row that are worse than the status, and +1 means one that is better.
+A result that matches the current status causes no write. A different status is written once its
+streak is long enough. A streak of -2 means two results in a row that are worse than the status, and
++1 means one that is better. A check has one write at a time.
 
 These results are written without waiting for a streak:
 
@@ -13,10 +13,8 @@ These results are written without waiting for a streak:
 
 These results do not change the status yet:
 
-- A failure during a new target's *grace period* of one interval, in which it may still be starting.
+- A failure during a new target's grace period, in which it may still be starting.
 - The first failure to reach a target, if another cluster member can try as well.
-
-Write the results of health checks to the log, one write per check at a time.
 """
 
 import asyncio
@@ -49,26 +47,143 @@ The delay gives the first attempt time to commit.
 """
 
 
-class Proposals:
-    """Proposes the commands that follow from the checks on this node."""
+class _WriteListener:
+    """Waits for a check's status update to finish, and then allows the check's next update."""
+
+    __slots__ = ("_entry", "_probe_in", "_release")
+
+    def __init__(
+        self,
+        entry: RosterEntry,
+        probe_in: Callable[[RosterEntry, float], None],
+        release: Callable[[], None],
+    ) -> None:
+        self._release = release
+        self._entry = entry
+        self._probe_in = probe_in
+
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        self._release()
+        self._entry.is_proposing = False
+        self._entry.streak = 0
+        # The target of an alias check may have changed again during the write.
+        if self._entry.alias_service and self._entry.is_late:
+            self._probe_in(self._entry, 0)
+
+    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
+        self._release()
+        self._entry.is_proposing = False
+        log.debug("The update for check %s was not committed: %s", self._entry.key, error)
+
+
+class Results:
+    """Reports the results that change a check, and requests earlier probes where they help."""
 
     def __init__(
         self,
         node: Node,
         is_held: Callable[[], bool],
+        is_shared: Callable[[RosterEntry], bool],
         probe_in: Callable[[RosterEntry, float], None],
     ) -> None:
         """Create the object.
 
         Args:
-            node: The node whose log receives the commands.
+            node: The node that runs the checks.
             is_held: Returns True from the loss of the quorum until the runner has discarded the
                 results that it collected meanwhile. Nothing is proposed in that time.
+            is_shared: Returns True if another member can probe a check's target as well.
             probe_in: Schedules a check's next probe after a delay in seconds.
         """
         self._node = node
         self._is_held = is_held
+        self._is_shared = is_shared
         self._probe_in = probe_in
+        self._loop = asyncio.get_running_loop()
+
+    def take(self, entry: RosterEntry, result: ProbeResult, *, is_from_catalog: bool) -> None:
+        """Report a result, or schedule another probe to confirm it.
+
+        ``is_from_catalog`` is True if the result was read from the catalog, and not probed. Such a
+        result needs no confirmation and gets no grace period.
+        """
+        state = self.state_of(entry)
+        if state is None or entry.is_proposing:
+            return
+
+        grace_left_s = entry.grace_ends_s - self._loop.time()
+        if grace_left_s > 0 and result.status == "critical" and not is_from_catalog:
+            self._tolerate_in_grace(entry, state, result, grace_left_s)
+            return
+
+        is_decided = self._count(entry, state, result)
+        if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
+            self._probe_in(entry, recheck_s(state.check))  # Notice the service's recovery sooner.
+
+        is_catalog_change = is_from_catalog and result.status != state.status
+        if is_decided or is_catalog_change or _has_new_cause(state, result):
+            self.report(entry, result)
+        else:
+            self._schedule_confirmation(entry, state.check)
+
+    def _count(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> bool:
+        """Add a result to the streak and end the grace period. Return True to report the result."""
+        needs_no_streak = self._needs_no_streak(entry, state, result)
+        entry.grace_ends_s = 0.0
+        is_streak_complete, entry.streak = update_streak(
+            state.check, state.status, result.status, entry.streak
+        )
+
+        is_first_failure = entry.streak == -1
+        if result.is_unreachable and is_first_failure and self._is_shared(entry):
+            return False  # The fault may be this member's. Wait for another one to confirm it.
+        return needs_no_streak or is_streak_complete
+
+    def _schedule_confirmation(self, entry: RosterEntry, check: Check) -> None:
+        """Probe again soon if a streak has just begun, instead of waiting for a full interval."""
+        has_streak_begun = abs(entry.streak) == 1
+        if has_streak_begun and check.kind != "alias" and not entry.probes:
+            elapsed_s = self._loop.time() - entry.began_s
+            self._probe_in(entry, max(0.0, confirmation_delay_s(check) - elapsed_s))
+
+    def _tolerate_in_grace(
+        self, entry: RosterEntry, state: CheckState, result: ProbeResult, grace_left_s: float
+    ) -> None:
+        """Handle the failure of a new target, which may not be listening yet."""
+        # A new check starts as critical. Store its first output, so that users can see why.
+        if not state.output and state.status == "critical":
+            self.report(entry, result)
+        self._probe_in(entry, grace_delay_s(state.check, grace_left_s))
+
+    def _needs_no_streak(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> bool:
+        """Return True if a result is reported at once, because no earlier one is trusted."""
+        is_first_result = not state.output
+        has_new_target = entry.grace_ends_s > 0
+        if is_first_result or has_new_target:
+            return True
+        if result.status == "critical":
+            return False
+
+        # After a restore from a backup, a good result confirms that the instances still exist.
+        instances_to_confirm = confirmed_by(self._node.catalog, state)
+        return bool(instances_to_confirm)
+
+    def _keeps_service_down(self, entry: RosterEntry) -> bool:
+        """Return True if a failing check belongs to the only instance, and the failure is new."""
+        node = self._node
+        state = entry.state
+        service, _, _, _ = entry.key
+        is_alone = len(node.catalog.services.by_name.get(service, ())) == 1
+        age_ms = node.writes.cluster_ms(node.clock()) - state.since_ms
+
+        if state.status == "critical":
+            is_new = age_ms < RECHECKS_LAST_MS
+        else:
+            # Wait until the check is about to turn critical. Faster probes before that would
+            # shorten the outage that ``down_after`` is meant to tolerate.
+            failures_in_a_row = -entry.streak
+            is_new = failures_in_a_row >= state.check.down_after
+        return is_alone and is_new and state.check.kind in DIALLED_KINDS
 
     def report(self, entry: RosterEntry, result: ProbeResult) -> None:
         """Propose a new status and output for a check."""
@@ -102,150 +217,12 @@ class Proposals:
 
         entry.is_proposing = True
         request_id = 0  # The listener has only this one write, so it ignores the id.
-        node.offer(part, _ProposalListener(entry, self._probe_in, release), request_id)
+        node.offer(part, _WriteListener(entry, self._probe_in, release), request_id)
 
     def state_of(self, entry: RosterEntry) -> CheckState | None:
         """Return the check's state in the catalog, which may be newer than ``entry.state``."""
         service, instance_id, node, check_id = entry.key
         return self._node.catalog.checks.find((service, instance_id), node, check_id)
-
-
-class _ProposalListener:
-    """Waits for a check's status update to finish, and then allows the check's next update."""
-
-    __slots__ = ("_entry", "_probe_in", "_release")
-
-    def __init__(
-        self,
-        entry: RosterEntry,
-        probe_in: Callable[[RosterEntry, float], None],
-        release: Callable[[], None],
-    ) -> None:
-        self._release = release
-        self._entry = entry
-        self._probe_in = probe_in
-
-    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self._release()
-        self._entry.is_proposing = False
-        self._entry.streak = 0
-        # The target of an alias check may have changed again during the write.
-        if self._entry.alias_service and self._entry.is_late:
-            self._probe_in(self._entry, 0)
-
-    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        self._release()
-        self._entry.is_proposing = False
-        log.debug("The update for check %s was not committed: %s", self._entry.key, error)
-
-
-class ResultJudge:
-    """Reports the results that change a check, and requests earlier probes where they help."""
-
-    def __init__(
-        self,
-        node: Node,
-        proposals: Proposals,
-        is_shared: Callable[[RosterEntry], bool],
-        probe_in: Callable[[RosterEntry, float], None],
-    ) -> None:
-        """Create the object.
-
-        Args:
-            node: The node that runs the checks.
-            proposals: Writes the results to the log.
-            is_shared: Returns True if another member can probe a check's target as well.
-            probe_in: Schedules a check's next probe after a delay in seconds.
-        """
-        self._node = node
-        self._proposals = proposals
-        self._is_shared = is_shared
-        self._probe_in = probe_in
-        self._loop = asyncio.get_running_loop()
-
-    def take(self, entry: RosterEntry, result: ProbeResult, *, is_from_catalog: bool) -> None:
-        """Report a result, or schedule another probe to confirm it.
-
-        ``is_from_catalog`` is True if the result was read from the catalog, and not probed. Such a
-        result needs no confirmation and gets no grace period.
-        """
-        state = self._proposals.state_of(entry)
-        if state is None or entry.is_proposing:
-            return
-
-        grace_left_s = entry.grace_ends_s - self._loop.time()
-        if grace_left_s > 0 and result.status == "critical" and not is_from_catalog:
-            self._tolerate_in_grace(entry, state, result, grace_left_s)
-            return
-
-        is_decided = self._count(entry, state, result)
-        if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
-            self._probe_in(entry, recheck_s(state.check))  # Notice the service's recovery sooner.
-
-        is_catalog_change = is_from_catalog and result.status != state.status
-        if is_decided or is_catalog_change or _has_new_cause(state, result):
-            self._proposals.report(entry, result)
-        else:
-            self._schedule_confirmation(entry, state.check)
-
-    def _count(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> bool:
-        """Add a result to the streak and end the grace period. Return True to report the result."""
-        needs_no_streak = self._needs_no_streak(entry, state, result)
-        entry.grace_ends_s = 0.0
-        is_streak_complete, entry.streak = update_streak(
-            state.check, state.status, result.status, entry.streak
-        )
-
-        is_first_failure = entry.streak == -1
-        if result.is_unreachable and is_first_failure and self._is_shared(entry):
-            return False  # The fault may be this member's. Wait for another one to confirm it.
-        return needs_no_streak or is_streak_complete
-
-    def _schedule_confirmation(self, entry: RosterEntry, check: Check) -> None:
-        """Probe again soon if a streak has just begun, instead of waiting for a full interval."""
-        has_streak_begun = abs(entry.streak) == 1
-        if has_streak_begun and check.kind != "alias" and not entry.probes:
-            elapsed_s = self._loop.time() - entry.began_s
-            self._probe_in(entry, max(0.0, confirmation_delay_s(check) - elapsed_s))
-
-    def _tolerate_in_grace(
-        self, entry: RosterEntry, state: CheckState, result: ProbeResult, grace_left_s: float
-    ) -> None:
-        """Handle the failure of a new target, which may not be listening yet."""
-        # A new check starts as critical. Store its first output, so that users can see why.
-        if not state.output and state.status == "critical":
-            self._proposals.report(entry, result)
-        self._probe_in(entry, grace_delay_s(state.check, grace_left_s))
-
-    def _needs_no_streak(self, entry: RosterEntry, state: CheckState, result: ProbeResult) -> bool:
-        """Return True if a result is reported at once, because no earlier one is trusted."""
-        is_first_result = not state.output
-        has_new_target = entry.grace_ends_s > 0
-        if is_first_result or has_new_target:
-            return True
-        if result.status == "critical":
-            return False
-
-        # After a restore from a backup, a good result confirms that the instances still exist.
-        instances_to_confirm = confirmed_by(self._node.catalog, state)
-        return bool(instances_to_confirm)
-
-    def _keeps_service_down(self, entry: RosterEntry) -> bool:
-        """Return True if a failing check belongs to the only instance, and the failure is new."""
-        node = self._node
-        state = entry.state
-        service, _, _, _ = entry.key
-        is_alone = len(node.catalog.services.by_name.get(service, ())) == 1
-        age_ms = node.writes.cluster_ms(node.clock()) - state.since_ms
-
-        if state.status == "critical":
-            is_new = age_ms < RECHECKS_LAST_MS
-        else:
-            # Wait until the check is about to turn critical. Faster probes before that would
-            # shorten the outage that ``down_after`` is meant to tolerate.
-            failures_in_a_row = -entry.streak
-            is_new = failures_in_a_row >= state.check.down_after
-        return is_alone and is_new and state.check.kind in DIALLED_KINDS
 
 
 def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:

@@ -13,8 +13,8 @@ from waypost._server.catalog.tables.checks import CheckTable, States
 from waypost._server.features.checks.assignment import seed_of
 from waypost.model import InstanceKey, ServiceName
 
-_Owner = InstanceKey | NodeName
-"""The owner of checks: the (service, instance id) of an instance, or the name of a node."""
+_Subject = InstanceKey | NodeName
+"""What has checks: the (service, instance id) of an instance, or the name of a node."""
 
 
 class RosterEntry:
@@ -62,7 +62,7 @@ class RosterEntry:
         self.began_s = 0.0
         """The time at which the first running probe started."""
         self.probing_member: NodeName = ""
-        """The member that runs the next probe (see ``peer_probes``)."""
+        """The member that runs the next probe (see ``prober``)."""
         self.account = ""
         """The identity that owned the check when its latest probe was due, if any did."""
         self.is_waiting = False
@@ -90,13 +90,12 @@ class RosterEntry:
         self.due_s = 0.0
         """The time at which the check is next examined for expiry."""
 
-        # Deregistration of an instance that stays critical (see ``reaping``)
+        # Deregistration of an instance that stays critical (see ``deadlines``)
         self.reap_from_s = 0.0
         """The time before which ``deregister_after_ms`` has no effect."""
         self.reap_timer: asyncio.TimerHandle | None = None
 
     def cancel_probes(self) -> None:
-        """Cancel the running probes."""
         for probe in self.probes:
             probe.cancel()
 
@@ -112,12 +111,10 @@ class RosterChanges(msgspec.Struct, frozen=True):
 
 
 class Roster:
-    """All health checks, indexed by key."""
-
     def __init__(self) -> None:
         self.entries: dict[CheckKey, RosterEntry] = {}
         self._table: CheckTable | None = None
-        self._by_owner: dict[_Owner, dict[str, RosterEntry]] = {}
+        self._by_subject: dict[_Subject, dict[str, RosterEntry]] = {}
         """The entries of each instance or node, by check id."""
 
     def scan(self, checks: CheckTable) -> RosterChanges:
@@ -126,19 +123,19 @@ class Roster:
         changed = list(checks.changed or ())
         # Compare all checks if this is the first scan or if the catalog was replaced.
         if checks is not self._table:
-            changed = [*checks.instances, *checks.nodes, *self._by_owner]
+            changed = [*checks.instances, *checks.nodes, *self._by_subject]
 
         self._table = checks
         checks.changed = {}
 
-        for owner in changed:
-            states = checks.of_node(owner) if isinstance(owner, str) else checks.own(owner)
-            self._update_owner(owner, states, changes)
+        for subject in changed:
+            states = checks.of_node(subject) if isinstance(subject, str) else checks.own(subject)
+            self._update_subject(subject, states, changes)
         return changes
 
-    def _update_owner(self, owner: _Owner, states: States, changes: RosterChanges) -> None:
-        """Make one owner's entries match its ``states``, and add the differences to ``changes``."""
-        known = self._by_owner.get(owner, {})
+    def _update_subject(self, subject: _Subject, states: States, changes: RosterChanges) -> None:
+        """Make a subject's entries match ``states``, and add the differences to ``changes``."""
+        known = self._by_subject.get(subject, {})
         current = {state.check.id: state for state in states}
         for check_id in [known_id for known_id in known if known_id not in current]:
             removed = known.pop(check_id)
@@ -148,7 +145,7 @@ class Roster:
         for check_id, state in current.items():
             entry = known.get(check_id)
             if entry is None:
-                entry = RosterEntry(_check_key(owner, check_id), state)
+                entry = RosterEntry(_check_key(subject, check_id), state)
                 known[check_id] = entry
                 self.entries[entry.key] = entry
                 changes.redefined.append(entry)
@@ -161,14 +158,14 @@ class Roster:
                     changes.updated.append(entry)
 
         if known:
-            self._by_owner[owner] = known
+            self._by_subject[subject] = known
         else:
-            self._by_owner.pop(owner, None)
+            self._by_subject.pop(subject, None)
 
 
-def _check_key(owner: _Owner, check_id: str) -> CheckKey:
+def _check_key(subject: _Subject, check_id: str) -> CheckKey:
     """Return (service, instance id, node, check id), with "" for the parts that do not apply."""
-    if isinstance(owner, str):
-        return "", "", owner, check_id
-    service, instance_id = owner
+    if isinstance(subject, str):
+        return "", "", subject, check_id
+    service, instance_id = subject
     return service, instance_id, "", check_id

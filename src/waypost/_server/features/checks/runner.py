@@ -1,7 +1,6 @@
 """Start and stop the health checks that are assigned to this node.
 
-Every node tracks all checks in its ``Roster``, but runs only some of them (see ``assignment``). The
-runner *scans* the catalog for changed checks, and hands each of its own checks to these helpers:
+The runner *scans* the catalog for changed checks, and hands each of its own to these helpers:
 
 - ``ProbeScheduler`` probes the target periodically, and reports changes of the status.
 - ``AliasChecks`` reevaluates a check that mirrors the health of another instance.
@@ -25,13 +24,13 @@ from waypost._probes.probe import Probes
 from waypost._protocol.health_checks import CheckKey, CheckState
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.alias_checks import AliasChecks
-from waypost._server.features.checks.assignment import Members, owner_of
+from waypost._server.features.checks.assignment import Members, member_for
 from waypost._server.features.checks.deadlines import Reaper, TtlChecks
 from waypost._server.features.checks.probe_scheduler import ProbeScheduler
 from waypost._server.features.checks.prober import PeerProbes, Prober
 from waypost._server.features.checks.roster import Roster, RosterEntry
 from waypost._server.registry.node import Node
-from waypost._server.registry.peers import PeerChannels
+from waypost._server.registry.peers import Channel, PeerChannels
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import Unavailable
 from waypost.model import Revision
@@ -63,18 +62,15 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class CheckRunner:
-    """Runs the health checks that are assigned to this node."""
-
     def __init__(
         self,
         node: Node,
-        peers: PeerChannels,
         probes: Probes,
         *,
         slots: tuple[int, int] = (SLOTS, SLOW_SLOTS),
         files: int = 1 << 20,
     ) -> None:
-        """Set up the runner. ``files`` is the open-file limit of the process.
+        """``files`` is the open-file limit of the process.
 
         ``slots`` has the two limits on concurrent probes: the regular one, and the one for checks
         that time out.
@@ -83,8 +79,7 @@ class CheckRunner:
         self._loop = asyncio.get_running_loop()
         self._random = Random()  # This generator is only used for jitter.
         self._members = Members(node)
-        self._prober = Prober(node, self._members, probes, PeerProbes(node, peers, probes, files))
-        self._renewals = peers.channel(RENEW_TTL, self._on_renewal)
+        self._prober = Prober(node, self._members, probes, PeerProbes(node, probes, files))
 
         self._roster = Roster()
         self._scan_timer: asyncio.TimerHandle | None = None
@@ -106,13 +101,19 @@ class CheckRunner:
             tasks=self._tasks,
             is_held=lambda: self._is_cut_off,
         )
-        self._proposals = self._scheduler.proposals
+        self._results = self._scheduler.results
         self._aliases = AliasChecks(node, self._scheduler.probe_now, self._tasks)
-        self._ttls = TtlChecks(node, self._proposals)
-        self._reaper = Reaper(node, self._proposals, self._members.is_any_missing)
+        self._ttls = TtlChecks(node, self._results)
+        self._reaper = Reaper(node, self._results, self._members.is_any_missing)
 
         self.mine = 0
         """The number of checks that are assigned to this node."""
+        self._renewals: Channel
+
+    def attach(self, peers: PeerChannels) -> None:
+        """Serve the requests of the other members, which may arrive before ``start``."""
+        self._prober.peer_probes.attach(peers)
+        self._renewals = peers.channel(RENEW_TTL, self._on_renewal)
 
     def start(self) -> None:
         """Start running health checks. Without checks, the runner uses almost no CPU time."""
@@ -193,8 +194,8 @@ class CheckRunner:
         candidates = self._members.all if checked_node else self._members.living
         preferred = self._members.preferred_for(entry.key, entry.state.check, candidates)
         # A check that is tied to no member, as one of a remote address is, goes to any living one.
-        owner = preferred or owner_of(entry.seed, self._members.living)
-        is_mine = owner == self._node.name
+        member = preferred or member_for(entry.seed, self._members.living)
+        is_mine = member == self._node.name
 
         if is_mine and not entry.is_mine:
             self._start_check(entry)
@@ -254,7 +255,7 @@ class CheckRunner:
                 self._ttls.restart(entry)
             elif is_registered_again and check.kind != "manual":
                 # Read the state from the catalog, because ``entry.state`` may be stale.
-                state = self._proposals.state_of(entry)
+                state = self._results.state_of(entry)
                 if state is not None and state.status == "critical":
                     # The check was registered again, so the service has probably restarted and may
                     # not be listening yet. Start a new grace period for the check.
@@ -274,9 +275,9 @@ class CheckRunner:
         if entry is None:
             return False
 
-        owner = owner_of(entry.seed, self._members.living)
+        member = member_for(entry.seed, self._members.living)
         try:
-            return bool(await self._renewals.call(owner, _encode(key)))
+            return bool(await self._renewals.call(member, _encode(key)))
         except Unavailable:
             return False
 

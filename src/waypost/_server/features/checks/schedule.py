@@ -1,7 +1,7 @@
 """Probe timing, and the number of consecutive results needed to change a check's status.
 
 By default a failure needs two consecutive failed probes, yet it is detected within the interval
-plus the timeout. To achieve this, the first probe starts early enough for a *confirmation probe* to
+plus the timeout. To achieve this, the first probe starts early enough for a confirmation probe to
 start in the same interval, without waiting for the first to complete. Each probe gets its full
 timeout, so a slow but healthy target passes. Further probes do not start early, because a check
 that requires five consecutive failures is meant to tolerate an outage of a few intervals.

@@ -1,20 +1,14 @@
-"""Test the port of a provider whose session is silent.
+"""Test the port of a silent instance, because a refused connection shows that it has died.
 
-A session is *silent* if its connection to this node has broken, or its lease has run out. A
-connection also breaks if a firewall rejects it or a proxy restarts, so only a refused connection
-to the provider's own port shows that the provider has died. ``registry.sessions.leases`` requests
-the tests and acts on their results.
+The silence alone does not: a firewall may reject the provider's connection, a proxy may restart, or
+the route to the registry may be lost. There are two kinds of silence:
 
-Evict an instance whose TTL check has expired, if its port shows that it is dead.
-
-An instance is *silent* while one of its TTL checks, or the session of its machine's agent, is
-expired. It may only have lost its route to the registry, so the catalog can keep it for a long
-time. The leader therefore tries to connect to the instance's port, and evicts the instance early
-if the connection is refused. An instance that has a session of its own with the registry is left to
-``silent_ports`` while that session is silent.
-
-``PortEvidence`` judges the results. It distrusts a refusal if the agent is silent too, because a
-firewall may be the cause of both.
+- The instance's own session has lost its connection or its lease. The node's sessions then request
+  tests from ``SilentPorts``, and act on the results.
+- One of its TTL checks, or the session of its machine's agent, has expired. The catalog can keep
+  such an instance for a long time, so ``ExpiredPorts`` tests it on the leader, and evicts it early.
+  ``PortEvidence`` distrusts a refusal if the agent is silent too, because a firewall may be the
+  cause of both.
 """
 
 import asyncio
@@ -56,8 +50,10 @@ class SilentPorts:
         self._others = FairQueue[TrackedSession]()
         """The other silent sessions."""
         self._task: asyncio.Task[None] | None = None
-        node.sessions.test_port = self._add
-        node.on_stop.append(self._close)
+
+    def attach(self) -> None:
+        self._node.sessions.test_port = self._add
+        self._node.on_stop.append(self._close)
 
     def _add(self, owned: TrackedSession) -> None:
         is_in_grace = owned.silent is not None and self._node.clock() < owned.silent.grace_until_ns
@@ -117,7 +113,7 @@ class _Port:
 
     key: InstanceKey
     silence: Silence
-    """The catalog's record of the silence. The tests begin again if it changes."""
+    """The silence as the catalog has it. The tests begin again if it changes."""
     owner: str
     """The identity that owns the instance, whose share of the connections a test uses."""
     origin: str
@@ -135,6 +131,9 @@ class ExpiredPorts:
         self._node = registry.node
         self._reachability = reachability
         self._ports: dict[InstanceKey, _Port] = {}
+        self._task: asyncio.Task[None]
+
+    def attach(self) -> None:
         self._task = asyncio.create_task(self._run(), context=contextvars.Context())
         self._node.problems.watch(self._task, "test of expired ports")
         self._node.on_stop.append(self._close)
@@ -198,7 +197,7 @@ class ExpiredPorts:
         record = self._node.catalog.services.record(port.key)
         host = record.instance.host
         number = record.instance.port
-        # ``silent_ports`` tests the instances whose own session is silent.
+        # ``SilentPorts`` tests the instances whose own session is silent.
         if number == NO_PORT or has_silent_session(record):
             return
 

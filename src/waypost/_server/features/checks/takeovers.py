@@ -1,33 +1,20 @@
-"""Decide whether two instances have the same address.
-
-Define the check that keeps an instance out, and find the taker that it stands for.
-
-Everybody who may resolve a service can read its checks, so a hold names its taker only by hashes.
-
-Follow the log for instances that refuse connections, and for registrations of their addresses.
-
-Every node does this, so that another one can take over the work at any time. A registration without
-checks costs nothing extra while no instance refuses connections. All times are cluster times.
-
-Read from the catalog's history whether two services share an address on purpose.
-
-The history is part of every snapshot, so all nodes give the same answer, also after a restart.
-
-Add and remove holds, and report them as problems.
-
-The node that has the taker's session adds the hold, because only it knows the taker's machine. The
-coordinator does so for a taker without a session, and removes all holds.
-
-Keep a dead instance out while another service has its address.
+"""Keep a dead instance out while another service has its address.
 
 A check passes for any program that listens at its target. A *takeover* is the registration of an
 address by another service, the *taker*, after the instance there has refused connections. The
 instance then gets a *hold*, which is a critical manual check. A hold is ordinary replicated state,
 so it survives restarts and elections, every API shows it, and it works whoever probes the target.
+Everybody who may resolve a service can read its checks, so a hold names its taker only by hashes.
 
-``refusals`` notices the registrations that may be takeovers. ``places`` compares addresses, and
-``sharing`` tells a takeover from an address that is shared on purpose. ``holds`` defines the check,
-and ``guard`` adds, removes and reports it.
+1. Every node follows the log for refusals, and for registrations of their addresses, so that
+   another node can take over the work at any time. A registration without checks costs nothing
+   extra while no instance refuses connections.
+2. The catalog's history shows whether the two services share the address on purpose. It is part of
+   every snapshot, so all nodes give the same answer, also after a restart.
+3. The node that has the taker's session adds the hold, because only it knows the taker's machine.
+   The coordinator does so for a taker without a session, and removes all holds.
+
+Times in milliseconds are cluster times.
 """
 
 import asyncio
@@ -63,7 +50,6 @@ Place = tuple[str, str, int]
 _LOCALHOST = "127.0.0.1"
 
 HOLD_PREFIX: Final = "_address_taken:"
-"""The start of the id of every hold."""
 _OUTPUT: Final = (
     "This instance refused connections, and then another service registered its address. "
     "Deregister the instance, or register it again if it is running."
@@ -88,31 +74,31 @@ _MESSAGE: Final = (
 )
 
 
-def canonical_host(host: str) -> str:
+def _canonical_host(host: str) -> str:
     """Return the same text for all spellings of a host. Names are not resolved."""
     name = str(read_address(host) or host.lower().rstrip("."))
     return _LOCALHOST if name == "localhost" else name
 
 
-def place_of(record: Record) -> Place:
+def _place_of(record: Record) -> Place:
     """Return the place to which an instance's calls go."""
-    return record.site, canonical_host(record.instance.host), record.instance.port
+    return record.site, _canonical_host(record.instance.host), record.instance.port
 
 
-def places_of(record: Record) -> set[Place]:
+def _places_of(record: Record) -> set[Place]:
     """Return the places of an instance's main port and named ports."""
-    site, host, port = place_of(record)
+    site, host, port = _place_of(record)
     return {(site, host, each) for each in {port, *record.instance.ports.values()} - {NO_PORT}}
 
 
-def is_at(other: Record, record: Record) -> bool:
+def _is_at(other: Record, record: Record) -> bool:
     """Return True if ``other`` has the address of ``record``, as far as the two records show."""
     nodes = record.instance.node, other.instance.node
     is_elsewhere = is_loopback(record.instance.host) and all(nodes) and nodes[0] != nodes[1]
-    return not is_elsewhere and place_of(record) in places_of(other)
+    return not is_elsewhere and _place_of(record) in _places_of(other)
 
 
-class Machines:
+class _Machines:
     """Finds the machine that a loopback address belongs to, if an instance names no node."""
 
     def __init__(self, node: Node, allowed: AllowedAddresses) -> None:
@@ -151,28 +137,27 @@ class Machines:
 
 
 def is_hold(state: CheckState) -> bool:
-    """Return True if a check is a hold."""
     return state.check.id.startswith(HOLD_PREFIX)
 
 
-def hold_id(key: InstanceKey, taker: InstanceKey) -> str:
+def _hold_id(key: InstanceKey, taker: InstanceKey) -> str:
     """Return the id of a hold. It includes ``key``, because Consul needs unique ids on a node."""
     return f"{_start_of_id(taker[0])}{_digest(*key, *taker)}"
 
 
-def put_hold(key: InstanceKey, taker: InstanceKey) -> PutCheck:
+def _put_hold(key: InstanceKey, taker: InstanceKey) -> PutCheck:
     """Return the command that keeps the instance ``key`` out."""
-    check = Check(hold_id(key, taker), "Address taken", "manual")
+    check = Check(_hold_id(key, taker), "Address taken", "manual")
     return PutCheck(*key, "", check, "critical", _OUTPUT)
 
 
-def find_taker(catalog: Catalog, key: InstanceKey, check_id: str) -> Steps[InstanceKey | None]:
+def _find_taker(catalog: Catalog, key: InstanceKey, check_id: str) -> Steps[InstanceKey | None]:
     """Return the taker of an instance's hold, or None if it is no longer registered."""
     for name, service in list(catalog.services.by_name.items()):
         yield
         if check_id.startswith(_start_of_id(name)):
             for instance_id in list(service):
-                if hold_id(key, (name, instance_id)) == check_id:
+                if _hold_id(key, (name, instance_id)) == check_id:
                     return name, instance_id
                 yield
     return None
@@ -186,7 +171,7 @@ def _digest(*names: str) -> str:
     return sha256("\0".join(names).encode()).hexdigest()[:12]
 
 
-class Claim(NamedTuple):
+class _Claim(NamedTuple):
     """Another service's registration of the address of a refusing instance."""
 
     revision: Revision
@@ -198,7 +183,7 @@ class Claim(NamedTuple):
 
 
 @dataclass(slots=True)
-class Refusal:
+class _Refusal:
     """A period in which an instance has refused connections, and has not registered again."""
 
     place: Place
@@ -208,21 +193,20 @@ class Refusal:
     ended_ms: int | None = None
     is_superseded: bool = False
     """Whether the instance has registered again, which ends the refusal at once."""
-    claims: dict[InstanceKey, Claim] = field(default_factory=dict[InstanceKey, Claim])
+    claims: dict[InstanceKey, _Claim] = field(default_factory=dict[InstanceKey, _Claim])
     sharers: set[ServiceName] = field(default_factory=set[ServiceName])
     """The services that were found to share the address on purpose."""
 
 
-class Refusals:
+class _Refusals:
     """The refusals and holds in one catalog."""
 
     def __init__(self, catalog: Catalog) -> None:
         self.catalog = catalog
-        self.by_key: dict[InstanceKey, Refusal] = {}
+        self.by_key: dict[InstanceKey, _Refusal] = {}
         self.claimed: set[InstanceKey] = set()
         """The instances whose refusal may have claims."""
         self.held: set[InstanceKey] = set()
-        """The instances that have a hold."""
         self.returned: set[InstanceKey] = set()
         """The held instances that have registered again."""
         self._by_place: dict[Place, dict[InstanceKey, bool]] = {}
@@ -282,7 +266,7 @@ class Refusals:
                 refusal.ended_ms = None
                 self._ended.pop(key, None)
             elif refusal is None or refusal.ended_ms is not None:
-                self._begin(key, Refusal(place_of(record), self.catalog.revision, registered_ms))
+                self._begin(key, _Refusal(_place_of(record), self.catalog.revision, registered_ms))
         elif refusal and refusal.ended_ms is None and all(s.status != "critical" for s in probed):
             refusal.ended_ms = self._ended[key] = self.catalog.now_ms
 
@@ -296,17 +280,17 @@ class Refusals:
 
     def _claim(self, taker: Record, index: Revision, sender: str) -> None:
         now_ms = self.catalog.now_ms
-        for place in places_of(taker):
+        for place in _places_of(taker):
             for key in self._by_place.get(place, ()):
                 refusal = self.by_key[key]
                 ended_ms = refusal.ended_ms
                 is_recent = ended_ms is None or now_ms - ended_ms <= START_MS
                 if is_recent and taker.instance.service not in (key[0], *refusal.sharers):
-                    claim = Claim(index, now_ms, sender, is_late=ended_ms is not None)
+                    claim = _Claim(index, now_ms, sender, is_late=ended_ms is not None)
                     refusal.claims[key_of(taker)] = claim
                     self.claimed.add(key)
 
-    def _begin(self, key: InstanceKey, refusal: Refusal) -> None:
+    def _begin(self, key: InstanceKey, refusal: _Refusal) -> None:
         self._forget(key)
         self.by_key[key] = refusal
         self._by_place.setdefault(refusal.place, {})[key] = True
@@ -320,7 +304,7 @@ class Refusals:
 
 def probes_of(record: Record, states: tuple[CheckState, ...]) -> list[CheckState]:
     """Return the checks that connect to an instance itself, and not to one of its dependencies."""
-    _, own_host, own_port = place_of(record)
+    _, own_host, own_port = _place_of(record)
     on_own_port = list[CheckState]()
     on_own_host = list[CheckState]()
     for state in states:
@@ -328,7 +312,7 @@ def probes_of(record: Record, states: tuple[CheckState, ...]) -> list[CheckState
             host, port, _ = endpoint_of(state.check)
             if port == own_port:
                 on_own_port.append(state)
-            elif is_loopback(host) or canonical_host(host) == own_host:
+            elif is_loopback(host) or _canonical_host(host) == own_host:
                 on_own_host.append(state)
     return on_own_port or on_own_host  # The latter may be a management port.
 
@@ -337,7 +321,7 @@ def _was_refused(state: CheckState) -> bool:
     return state.status == "critical" and (state.output == TAKER_LEFT or is_refusal(state.output))
 
 
-class Past(NamedTuple):
+class _Past(NamedTuple):
     """What the history says about a service at an address."""
 
     has_shared: bool
@@ -360,9 +344,9 @@ class _Event(NamedTuple):
     is_critical: bool = False
 
 
-def read_past(
+def _read_past(
     catalog: Catalog, record: Record, other: ServiceName, before: Revision
-) -> Steps[Past]:
+) -> Steps[_Past]:
     """Return the past of an instance's service and another one at its address, up to a revision."""
     own = record.instance.service
     events = yield from _events_of(catalog, own, record)
@@ -400,7 +384,7 @@ def read_past(
         if has_failed:
             failed_before.add(event.key)
         yield
-    return Past(has_shared or together_since_ms is not None, first_passed, registered_ms)
+    return _Past(has_shared or together_since_ms is not None, first_passed, registered_ms)
 
 
 def _events_of(catalog: Catalog, service: ServiceName, record: Record) -> Steps[list[_Event]]:
@@ -417,7 +401,7 @@ def _events_of(catalog: Catalog, service: ServiceName, record: Record) -> Steps[
                 continue
             changed = unpack(row)
             key = key_of(changed)
-            is_there = is_at(changed, record)
+            is_there = _is_at(changed, record)
             if is_there:
                 at_address.add(key)
                 if kind != "up" and key not in seen:
@@ -433,7 +417,7 @@ def _events_of(catalog: Catalog, service: ServiceName, record: Record) -> Steps[
         yield
 
     for unchanged in current:
-        if key_of(unchanged) not in seen and is_at(unchanged, record):
+        if key_of(unchanged) not in seen and _is_at(unchanged, record):
             events.append(_Event(0, key_of(unchanged), is_up=True))
         yield
     return events
@@ -450,9 +434,9 @@ class TakeoverGuard:
 
     def __init__(self, registry: NodeRegistry, allowed: AllowedAddresses) -> None:
         self._registry = registry
-        self._node = node = registry.node
-        self._machines = Machines(node, allowed)
-        self._refusals = Refusals(node.catalog)
+        self._node = registry.node
+        self._machines = _Machines(self._node, allowed)
+        self._refusals = _Refusals(self._node.catalog)
         self._is_scanned = False
         """Whether ``_refusals`` includes the checks that its catalog had from the start."""
         self._takers: dict[InstanceKey, dict[str, InstanceKey | None]] = {}
@@ -460,16 +444,18 @@ class TakeoverGuard:
         self._task: asyncio.Task[None] | None = None
         self._began_ns = 0
 
+    def attach(self) -> None:
+        node = self._node
         node.observers.on_applied.append(self._on_applied)
         node.on_tick.append(self._tick)
         node.on_stop.append(self._close)
         node.problems.add_filtered(self._problems)
         self._begin_round()
 
-    def _current(self) -> Refusals:
+    def _current(self) -> _Refusals:
         """Return the refusals, which begin again when a snapshot replaces the catalog."""
         if self._refusals.catalog is not self._node.catalog:
-            self._refusals = Refusals(self._node.catalog)
+            self._refusals = _Refusals(self._node.catalog)
             self._is_scanned = False
         return self._refusals
 
@@ -534,7 +520,7 @@ class TakeoverGuard:
         for taker_key, claim in list(refusal.claims.items()):
             record = refusals.catalog.find(*key)
             taker = refusals.catalog.find(*taker_key)
-            if record and taker and is_at(taker, record) and not self._has_hold(key, taker_key):
+            if record and taker and _is_at(taker, record) and not self._has_hold(key, taker_key):
                 if key in refusals.returned or not self._decides_on(taker):
                     continue
                 if self._machines.is_same(record, taker, claim.sender):
@@ -546,7 +532,7 @@ class TakeoverGuard:
             refusals.claimed.discard(key)
 
     def _has_hold(self, key: InstanceKey, taker: InstanceKey) -> bool:
-        return self._node.catalog.checks.find(key, "", hold_id(key, taker)) is not None
+        return self._node.catalog.checks.find(key, "", _hold_id(key, taker)) is not None
 
     def _decides_on(self, taker: Record) -> bool:
         node = self._node
@@ -555,20 +541,20 @@ class TakeoverGuard:
         return is_mine and not node.is_cut_off
 
     async def _hold_if_taken(
-        self, record: Record, taker: InstanceKey, refusal: Refusal, claim: Claim
+        self, record: Record, taker: InstanceKey, refusal: _Refusal, claim: _Claim
     ) -> None:
         refusals = self._refusals
         key = key_of(record)
-        past = await in_slices(read_past(refusals.catalog, record, taker[0], claim.revision))
+        past = await in_slices(_read_past(refusals.catalog, record, taker[0], claim.revision))
         if past.has_shared:
             refusal.sharers.add(taker[0])
             return
         if _is_starting(past, refusal, claim) or refusals.by_key.get(key) is not refusal:
             return
 
-        await self._registry.write([put_hold(key, taker)])
+        await self._registry.write([_put_hold(key, taker)])
         if refusal.is_superseded:  # The instance has registered again during the write.
-            await self._registry.write([DropCheck(*key, "", hold_id(key, taker))])
+            await self._registry.write([DropCheck(*key, "", _hold_id(key, taker))])
 
     # Removing holds
 
@@ -579,10 +565,10 @@ class TakeoverGuard:
         for state in filter(is_hold, catalog.checks.own(key)):
             check_id = state.check.id
             taker_key = self._takers.get(key, {}).get(check_id)
-            taker_key = taker_key or await in_slices(find_taker(catalog, key, check_id))
+            taker_key = taker_key or await in_slices(_find_taker(catalog, key, check_id))
             record = catalog.find(*key)
             taker = catalog.find(*taker_key) if taker_key else None
-            takers[check_id] = taker_key if record and taker and is_at(taker, record) else None
+            takers[check_id] = taker_key if record and taker and _is_at(taker, record) else None
         return takers
 
     async def _release(self, key: InstanceKey, takers: dict[str, InstanceKey | None]) -> None:
@@ -620,7 +606,7 @@ class TakeoverGuard:
         return per_service("AddressTaken", "warning", "", _MESSAGE, notes)
 
 
-def _is_starting(past: Past, refusal: Refusal, claim: Claim) -> bool:
+def _is_starting(past: _Past, refusal: _Refusal, claim: _Claim) -> bool:
     """Return True if an instance has refused connections only because it had yet to start.
 
     One program may be registered under two names before it listens, or just after that.

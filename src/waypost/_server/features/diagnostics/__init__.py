@@ -1,9 +1,21 @@
 """Read-only diagnostics for the console, the command line and Prometheus.
 
-``operations`` serves the queries, with the help of ``service_list`` and ``dependencies``.
-``history`` finds past changes, ``node_reports`` collects the state of all nodes, and
-``node_metrics`` builds the metrics. ``monitor`` detects problems that only show over time, for
-which ``service_scan`` judges the changed services. ``disk_space`` warns before the disk is full.
-``placements`` compares the deployed programs with their records, and ``silent_machines`` turns the
-effects of a lost machine into one problem.
+The state of a service becomes a problem in these steps:
+
+1. On the node's ticks, ``monitor`` continues the scan in ``service_problems``, which visits each
+   service that may have changed.
+2. ``ServiceStates.judge`` in ``states`` decides its state. Besides the catalog, it reads the recent
+   ``crashes``, the ``missing`` services and the ``call_faults``.
+3. ``service_problems`` words the problem, and lists the root causes first.
+
+``programs`` does the same for workers and jobs, and ``placements`` for deployed applications. A
+query enters at ``Diagnostics`` in ``operations``, which shows only what the principal may see.
+
+Terms:
+
+- ``shows`` tests whether the reader may see a service. To *inspect* a service is a further
+  permission, which also reveals its consumers and the authors of its changes. ``with_private`` says
+  whether the reader of a problem may see the names of callers, machines and dependencies.
+- A service is *unhealthy* if its state is down or degraded.
+- A *crash loop* begins with the third crash in a row of one version on one machine.
 """

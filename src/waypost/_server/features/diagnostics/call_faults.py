@@ -21,6 +21,7 @@ from waypost._protocol.reports.traffic import SAMPLE_MIN
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
+from waypost._server.registry.peers import Channel
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.wakeups import wakeups
 from waypost.model import Instance, InstanceId, InstanceKey, ServiceName, is_pickable
@@ -59,6 +60,11 @@ class CallFaults:
         """The latest results of each node, including this one."""
         self._unreached: dict[ServiceName, set[InstanceId]] = {}
         """The instances that any node has recently failed to connect to, by service."""
+        self._channel: Channel
+        self._task: asyncio.Task[None]
+
+    def attach(self) -> None:
+        node = self._node
         self._channel = node.peers.channel("unreached instances", self._take_relayed)
         self._task = asyncio.create_task(self._run(), context=contextvars.Context())
         node.problems.watch(self._task, "test of failed addresses")
@@ -69,7 +75,6 @@ class CallFaults:
         return set[ServiceName]().union(*self._evidence())
 
     def is_candidate(self, name: ServiceName) -> bool:
-        """Return True if a service is one of the ``candidates``."""
         unreached, unusual, failing = self._evidence()
         return name in unreached or name in unusual or name in failing
 

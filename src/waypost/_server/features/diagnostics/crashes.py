@@ -1,21 +1,10 @@
-"""Decide whether a worker or a service keeps crashing.
+"""Remember the recent crashes, which the catalog does not keep, and find the crash loops.
 
-A crash loop begins with the third crash in a row of one version on one machine. Crashes are in a
-row if each follows a restart, and comes within ``CRASH_GAP_MS`` of the one before. The loop ends
-after that time without a crash, or when another version has replaced the crashing one.
+Crashes are in a row if each follows a restart, and comes within ``CRASH_GAP_MS`` of the one before.
+A loop ends after that time without a crash, or when another version has replaced the crashing one.
 
-Count how often each replica of a deployed service has exited before it could register.
-
-Such a replica never reaches the log, so ``waypost run`` tells each node. The count ends when the
-replica registers, when its version is no longer placed, or after ``CRASH_GAP_MS`` without a report.
-
-Remember the instances that have crashed recently, which the catalog no longer has.
-
-A crash is called a *loss*. It is shown until another instance replaces the lost one, or until
-``LOST_MS`` has passed. Repeated crashes of one version on one host are shown as a crash loop, even
-if each instance was replaced.
-
-A lost instance counts as *replaced* in three cases:
+The crash of an instance is a *loss*. Unless it is part of a loop, it is shown until ``LOST_MS`` has
+passed, or until the lost instance counts as *replaced*, which it does in three cases:
 
 - Another instance has registered between the last contact with it and its eviction.
 - Its process has restarted and registered again before the eviction.
@@ -87,7 +76,7 @@ def worker_loops(catalog: Catalog, name: ServiceName, now_ms: int) -> list[Run]:
     return loops
 
 
-class Streak(NamedTuple):
+class _Streak(NamedTuple):
     """The failed starts in a row of one replica."""
 
     confirmation: Confirmation
@@ -103,13 +92,20 @@ class Streak(NamedTuple):
         )
 
 
-class FailedStarts:
-    """The current streaks of each service. The records bound their number."""
+class _FailedStarts:
+    """Counts how often each replica of a deployed service has exited before it could register.
+
+    Such a replica never reaches the log, so ``waypost run`` tells each node. A streak ends when the
+    replica registers, when its version is no longer placed, or after ``CRASH_GAP_MS`` without a
+    report. The applications' records bound the number of streaks.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._streaks: dict[ServiceName, dict[InstanceId, Streak]] = {}
-        node.observers.on_applied.append(self._on_applied)
+        self._streaks: dict[ServiceName, dict[InstanceId, _Streak]] = {}
+
+    def attach(self) -> None:
+        self._node.observers.on_applied.append(self._on_applied)
 
     def __contains__(self, name: ServiceName) -> bool:
         """Return True if a service has a streak, which may have ended since the last look."""
@@ -124,10 +120,10 @@ class FailedStarts:
         streaks = self._current(name)
         earlier = streaks.get(failure.instance)
         repeats = earlier.repeats + 1 if earlier else 1
-        streak = Streak(own, failure, self._now_ms(), repeats)
+        streak = _Streak(own, failure, self._now_ms(), repeats)
         self._streaks[name] = streaks | {failure.instance: streak}
 
-    def loops(self, name: ServiceName) -> list[Streak]:
+    def loops(self, name: ServiceName) -> list[_Streak]:
         """Return the streaks of a service that are long enough to be crash loops."""
         return [each for each in self._current(name).values() if each.repeats >= LOOP_CRASHES]
 
@@ -141,7 +137,7 @@ class FailedStarts:
             for name in applied.changed:
                 self._current(name)
 
-    def _current(self, name: ServiceName) -> dict[InstanceId, Streak]:
+    def _current(self, name: ServiceName) -> dict[InstanceId, _Streak]:
         """Forget a service's streaks that have ended, and return the others."""
         streaks = self._streaks.pop(name, {})
         streaks = {key: each for key, each in streaks.items() if self._lasts(name, each)}
@@ -149,7 +145,7 @@ class FailedStarts:
             self._streaks[name] = streaks
         return streaks
 
-    def _lasts(self, name: ServiceName, streak: Streak) -> bool:
+    def _lasts(self, name: ServiceName, streak: _Streak) -> bool:
         instance = streak.latest.instance
         record = self._node.catalog.find(name, instance)
         has_registered = record is not None and not record.suspect
@@ -239,14 +235,15 @@ class _Arrivals:
 
 
 class Losses:
-    """The latest crashes of each service."""
-
     def __init__(self, node: Node) -> None:
         self._node = node
         self._losses: dict[ServiceName, list[_Loss]] = {}
         self._arrivals = _Arrivals()
-        self.failed_starts = FailedStarts(node)
-        node.observers.on_applied.append(self._on_applied)
+        self.failed_starts = _FailedStarts(node)
+
+    def attach(self) -> None:
+        self.failed_starts.attach()
+        self._node.observers.on_applied.append(self._on_applied)
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
         self._arrivals.record(applied, self._node.catalog)

@@ -2,13 +2,11 @@
 
 A consumer depends on a service while it watches the service, and for some minutes after it has
 reported calls to it. Neither is enough alone: a gateway that reports its log has no watch, and an
-idle client sends no reports.
+idle client sends no reports. A consumer whose name the principal may not see is shown as "?".
 
-The *principal* is the sender of the current request. It sees the consumers only of the services
-that it may inspect. A consumer whose name it may not see is shown as "?".
-
-With mutual TLS, a service's inbound proxies report a *verdict* on each calling identity. The graph
-turns it into the *label* of an edge (``MtlsVerdict``), which also tells what happens to the calls.
+With mutual TLS, a service's inbound proxies judge the certificate of each calling identity. The
+graph turns that into the *label* of an edge (``MtlsVerdict``), which also tells what happens to the
+calls.
 """
 
 from collections import Counter
@@ -51,8 +49,6 @@ class SampledCalls(msgspec.Struct, frozen=True):
 
 
 class Dependencies:
-    """The queries about the consumers of services."""
-
     def __init__(
         self,
         registry: NodeRegistry,
@@ -61,7 +57,7 @@ class Dependencies:
         services: ServiceList,
         protection_of: Callable[[str], Awaitable[Protection | None]],
     ) -> None:
-        """Create the object. ``protection_of`` returns a service's mutual TLS state, if any."""
+        """``protection_of`` returns a service's mutual TLS state, if it has one."""
         self._registry = registry
         self._reports = reports
         self._traffic = traffic

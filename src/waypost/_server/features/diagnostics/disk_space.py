@@ -35,6 +35,9 @@ class DiskSpace:
         self.free_bytes: int | None = None
         self._measure_at_ns = 0
         self._measuring: asyncio.Task[None] | None = None
+
+    def attach(self) -> None:
+        node = self._node
         if directory := node.settings.data_dir:
             node.on_tick.append(lambda: self._tick(str(directory)))
             node.problems.add(self._problems)
@@ -73,6 +76,5 @@ class DiskSpace:
             yield NodeProblem("DiskLow", "warning", message)
 
     def metrics(self) -> list[Metric]:
-        """Return the free space, if it is known."""
         free = self.free_bytes
         return [] if free is None else [metric("waypost_disk_free_bytes", free)]

@@ -1,4 +1,4 @@
-"""Query past changes to instances and splits, and reconstruct a service at an earlier time.
+"""Query past changes and deployments, and reconstruct a service at an earlier time.
 
 Timestamps come from the leader's wall clock and are stored in each log entry, so every member
 returns the same result.
@@ -8,10 +8,8 @@ page, or 0 on the last page. The client sends that value as ``before`` to get th
 to get the first one. A request's ``time_ms`` is the earliest time of interest. The last page has
 ``is_complete=False`` if the history has already discarded changes from after that time.
 
-``shows`` tests whether the client may see a service, and ``shows_author`` whether it may also see
-who changed that service. A history's ``floor`` is 0 until it has discarded old changes.
-
-Find the times at which versions were deployed, which the console marks on its charts.
+``shows_author`` tests whether the client may see who changed a service. A history's ``floor`` is 0
+until it has discarded old changes.
 """
 
 from collections import Counter, defaultdict, deque
@@ -104,7 +102,7 @@ async def changes_of(
             next_before = entry.revision
             break
     else:  # The history has no older changes, so this is the last page.
-        is_complete = begins_ms(history) <= request.time_ms
+        is_complete = _begins_ms(history) <= request.time_ms
 
     await _add_differences(history, changes, rows)
     return PastChanges(changes, before=next_before, is_complete=is_complete)
@@ -288,7 +286,7 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         current = await list_cooperatively(catalog.records(service))
         return PastService(current, [], await _rule_at(catalog, service, time_ms))
 
-    first_ms = begins_ms(catalog.history)
+    first_ms = _begins_ms(catalog.history)
     if time_ms < first_ms:
         begins = datetime.fromtimestamp(first_ms / 1000, UTC)
         raise TooOld(f"The history begins at {begins:%F %T} UTC. Choose a later time.")
@@ -356,7 +354,7 @@ def _time_ms(entry: EntryChanges) -> int:
     return entry.wall_ms or entry.at_ms
 
 
-def begins_ms(history: History) -> int:
+def _begins_ms(history: History) -> int:
     """Return the start time of the retained history, or 0 if no history has been discarded."""
     if not history.floor:
         return 0
@@ -383,7 +381,7 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
 
     Adding an instance of a running version is no deployment, and neither is restarting all of them.
     """
-    since_ms = max(since_ms, begins_ms(catalog.history))
+    since_ms = max(since_ms, _begins_ms(catalog.history))
     before = await service_at(catalog, service, since_ms)
     versions = {
         record.instance.id: record.instance.version

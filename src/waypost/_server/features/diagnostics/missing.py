@@ -5,8 +5,7 @@ configuration declares it, or clients call it. The catalog has the first two. Ca
 to the node whose clients watch or look up the name, so each node regularly sends these names to its
 peers. They need not be stored, because the clients call again after a node has restarted.
 
-A client can call any name that its grants cover, so each tenant can add only a few names. A
-client's *account* is the name of its identity, or "" if it has none. Each belongs to a *tenant*.
+A client can call any name that its grants cover, so each tenant can add only a few names.
 
 A worker or a job (``program_kind``) is a declared program that is not a service, so it is never
 missing.
@@ -24,6 +23,7 @@ from waypost._server.catalog.instances.crashes import CRASH_MS
 from waypost._server.catalog.state import Crash
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
+from waypost._server.registry.peers import Channel
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import Steps
@@ -58,7 +58,10 @@ class MissingServices:
         """The calls that each peer has sent and the time of their arrival, by node name."""
         self._called: dict[ServiceName, str] = {}
         """The missing services that clients call, each with the account of one client."""
-        self._channel = node.peers.channel("missing services", self._take_relayed)
+        self._channel: Channel
+
+    def attach(self) -> None:
+        self._channel = self._node.peers.channel("missing services", self._take_relayed)
 
     def causes(self) -> dict[ServiceName, MissingCause]:
         """Return the missing services, each with the reason why it is expected."""

@@ -2,9 +2,9 @@
 
 All durations are measured on the monotonic clock, so a jump of the wall clock has no effect.
 
-The node's periodic *tick* drives two background jobs. The *survey* reviews the calls, programs,
-agents and rollouts about once per second. It is a generator that yields after each small step, so
-that other work can run. The *scan* judges the services that may have changed (``service_scan``).
+The node's tick drives two background jobs, both in time slices. ``_survey`` reviews the calls,
+programs, agents and rollouts about once per second, and ``ServiceScan`` judges the services that
+may have changed.
 """
 
 import os
@@ -115,9 +115,15 @@ class Monitor:
         self._expired = RecentIncrease(lambda: node.liveness.evicted_count)
         self._scan = ServiceScan(node, states, self.services)
 
+    def attach(self) -> None:
+        node = self._node
+        self.services.attach()
+        self.programs.attach()
+        self.placements.attach()
+        self._scan.attach()
         node.on_tick.extend((self._scan.on_tick, self._begin_survey))
-        for source in (self._check_elections, self._check_disk, self._check_leases, _check_files):
-            node.problems.add(source)
+        for check in (self._check_elections, self._check_disk, self._check_leases, _check_files):
+            node.problems.add(check)
         node.problems.add_filtered(self._rollouts.problems)
         node.problems.add(self.agents.problems, is_private=True)
 

@@ -1,8 +1,6 @@
-"""Collect diagnostic reports from all nodes.
+"""Collect diagnostic reports from all nodes, and describe the members of the cluster with them.
 
 Collecting reports does not require a leader, so it also works during an outage.
-
-Describe the members of the cluster for an operator.
 """
 
 import asyncio
@@ -20,7 +18,7 @@ from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
 from waypost._server.registry.node import Node
-from waypost._server.registry.peers import PeerChannels
+from waypost._server.registry.peers import Channel
 from waypost.errors import WaypostError
 
 REPORT: Final = "node report"
@@ -78,15 +76,17 @@ class NodeReports:
     def __init__(
         self,
         node: Node,
-        peers: PeerChannels,
         disk: DiskSpace,
         backup_schedule: Callable[[], BackupSchedule] | None,
     ) -> None:
-        """Create the object. ``backup_schedule`` is None if the node saves no backups."""
+        """``backup_schedule`` is None if the node saves no backups."""
         self._node = node
         self._disk = disk
-        self._channel = peers.channel(REPORT, self._respond)
         self._backup_schedule = backup_schedule
+        self._channel: Channel
+
+    def attach(self) -> None:
+        self._channel = self._node.peers.channel(REPORT, self._respond)
 
     def _own(self, topic: Topic, subject: str) -> NodeReport:
         """Build this node's report. ``subject`` is the service for the topic "calls"."""

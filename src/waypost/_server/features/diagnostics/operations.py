@@ -1,9 +1,4 @@
-"""Serve diagnostic queries, filtered by the grants of the current principal.
-
-The *principal* is the sender of the current request. ``shows`` is a test for the services that the
-principal may see. To *inspect* a service is a further permission, which also reveals the service's
-consumers and the authors of its changes.
-"""
+"""Serve diagnostic queries, filtered by the grants of the current principal."""
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -90,8 +85,6 @@ class ClusterReport(msgspec.Struct, frozen=True):
 
 
 class Diagnostics:
-    """The diagnostic queries that all APIs share."""
-
     def __init__(
         self,
         registry: NodeRegistry,
@@ -116,6 +109,9 @@ class Diagnostics:
         self._rollouts = rollouts
         self.services = ServiceList(registry, traffic, missing, states, problems)
         self.dependencies = Dependencies(registry, reports, traffic, self.services, protection_of)
+
+    def attach(self) -> None:
+        self.services.attach()
 
     async def history(self, request: wire.Inspect) -> PastChanges:
         """Return the changes to the requested service, or else to a namespace."""

@@ -1,29 +1,13 @@
-"""List the deployed applications, and report those that differ from what was deployed.
+"""Compare the deployed applications with their records, and report the differences.
 
-An application's *record* is the registry's description of what was deployed. A *placement* is one
-program on one machine. It has a *fault* if a replica is missing, or if a replica runs although the
-record does not have it (see ``placement_comparison``).
+A placement has a *fault* if a replica is *missing*, which means that the record has it but it does
+not run, or is *unrecorded*, which is the reverse. The list shows a fault at once. It becomes a
+problem only after ``GRACE_NS``, to allow for a restart or a reconnection. A crash loop is a problem
+of its service or worker instead.
 
-The list shows a fault at once. It becomes a problem only after ``GRACE_NS``, to allow for a restart
-or a reconnection. A crash loop is a problem of its service or worker, and ``silent_machines``
-describes a machine on which every replica is missing.
-
-``Steps`` are generators that yield regularly, so that other work can run.
-
-Compare the record of one deployed application with the replicas that run.
-
-An application's *record* is the registry's description of what was deployed. A *placement* is one
-program on one machine. A replica is *missing* if the record has it but it does not run, and
-*unrecorded* if it runs although the record does not have it. A replica is *silent* if the registry
-has lost contact with it, and is otherwise *heard*.
-
-``Steps`` are generators that yield regularly, so that other work can run.
-
-Report a machine whose deployed programs have all gone silent as one problem.
-
-The loss of a machine also degrades each service and worker that has other replicas, and may take a
-member of the cluster with it. Those effects become sentences of the one problem. A program that is
-down, or has any other fault, keeps its own problem.
+A machine whose programs have all gone silent is one problem. Its loss also degrades each service
+and worker that has other replicas, and may take a member of the cluster with it. Those effects
+become sentences of that problem. A program that is down, or has any other fault, keeps its own.
 """
 
 import shlex
@@ -103,7 +87,7 @@ class _Difference(NamedTuple):
     """Whether a deploy is in progress and replicas of another version still run."""
 
 
-class Comparison:
+class _Comparison:
     """Compares one application's record with the catalog, which lists the replicas that run.
 
     ``losses`` holds the recent crashes of service instances. It is only used to find crash loops.
@@ -336,7 +320,7 @@ def _idle_state_of(program: RecordedProgram, latest_run: Run | None) -> Placemen
     return "succeeded"
 
 
-class Placed(NamedTuple):
+class _Placed(NamedTuple):
     """A service or a worker on one machine."""
 
     application: str
@@ -346,13 +330,13 @@ class Placed(NamedTuple):
     """Whether a replica has been missing for longer than a restart takes."""
 
 
-class SilentMachines:
+class _SilentMachines:
     """The machines on which no deployed service or worker runs, and the effects of that."""
 
     def __init__(
         self,
-        placements: Sequence[Placed] = (),
-        is_only_reduced: Callable[[Placed, set[str]], bool] = lambda _placed, _machines: False,
+        placements: Sequence[_Placed] = (),
+        is_only_reduced: Callable[[_Placed, set[str]], bool] = lambda _placed, _machines: False,
     ) -> None:
         """Find the silent machines.
 
@@ -395,7 +379,7 @@ class SilentMachines:
             merged.append(replace(problem, command="waypost ps", scope="clients"))
         return merged
 
-    def _describe(self, machine: str, lost: list[Placed]) -> str:
+    def _describe(self, machine: str, lost: list[_Placed]) -> str:
         programs = defaultdict[str, list[str]](list)
         for placed in lost:
             programs[placed.application].append(placed.health.program)
@@ -416,12 +400,12 @@ class SilentMachines:
         return " ".join(sentences)
 
 
-def _silent_machines(placements: Sequence[Placed]) -> dict[str, list[Placed]]:
-    by_machine = defaultdict[str, list[Placed]](list)
+def _silent_machines(placements: Sequence[_Placed]) -> dict[str, list[_Placed]]:
+    by_machine = defaultdict[str, list[_Placed]](list)
     for placed in placements:
         by_machine[placed.health.machine].append(placed)
 
-    silent = dict[str, list[Placed]]()
+    silent = dict[str, list[_Placed]]()
     for machine, on_machine in sorted(by_machine.items()):
         groups = (group for placed in on_machine for group in placed.health.replicas)
         is_heard = any(group.state != "silent" for group in groups)
@@ -449,15 +433,12 @@ class _Fault(NamedTuple):
 
 
 class _Duration(NamedTuple):
-    """How long a fault has existed."""
-
     since_ns: int
     is_problem: bool
-    """True if the fault has lasted for ``GRACE_NS``."""
 
 
 class PlacementStates:
-    """The only source of the state of a deployed program on a machine."""
+    """Decides the state of each deployed program on a machine, for all parts that show it."""
 
     def __init__(
         self,
@@ -472,13 +453,14 @@ class PlacementStates:
         self._losses = losses
         self._services = services
         self._programs = programs
-        self._silent = SilentMachines()
+        self._silent = _SilentMachines()
         self._faults: dict[str, dict[_Fault, _Duration]] = {}
         """The faults of each application at the latest update."""
         self._latest_problems: list[NodeProblem] = []
-        """The problems at the latest update."""
-        node.problems.add(self._problems, is_private=True)
-        node.problems.common_cause = self._common_cause
+
+    def attach(self) -> None:
+        self._node.problems.add(self._problems, is_private=True)
+        self._node.problems.common_cause = self._common_cause
 
     def list_applications(self, namespace: str = "") -> Steps[ApplicationList]:
         """Return the states of all applications, but of a removed one only while it still runs.
@@ -493,7 +475,7 @@ class PlacementStates:
                 continue
 
             now_ms = self._node.writes.cluster_ms(self._node.clock())
-            comparison = Comparison(catalog, self._losses, self._has_lost_paths, stored, now_ms)
+            comparison = _Comparison(catalog, self._losses, self._has_lost_paths, stored, now_ms)
             application = yield from comparison.application()
 
             is_active = bool(application.placements) or application.is_deploying
@@ -510,7 +492,7 @@ class PlacementStates:
         """Find the problems of all applications."""
         current = yield from self.list_applications()
         faults = dict[str, dict[_Fault, _Duration]]()
-        placed = list[Placed]()
+        placed = list[_Placed]()
 
         # The clients of a node that was cut off need time to return, so the grace begins again.
         if not current.is_cut_off:
@@ -519,7 +501,7 @@ class PlacementStates:
                 placed += self._placed(application, faults[application.name])
 
         self._faults = faults
-        self._silent = SilentMachines(placed, self._is_only_reduced)
+        self._silent = _SilentMachines(placed, self._is_only_reduced)
         self._latest_problems = [
             problem
             for name, found in faults.items()
@@ -528,16 +510,16 @@ class PlacementStates:
 
     def _placed(
         self, application: ApplicationHealth, faults: dict[_Fault, _Duration]
-    ) -> Iterator[Placed]:
+    ) -> Iterator[_Placed]:
         stored = self._node.catalog.applications.get(application.name)
         programs = {} if stored is None else stored.record.programs
         for health in application.placements:
             if program := programs.get(health.program):  # The record may have changed meanwhile.
                 missing = faults.get(_Fault("ReplicaMissing", health.machine, health.program))
                 is_overdue = missing is not None and missing.is_problem
-                yield Placed(application.name, program.service, health, is_overdue)
+                yield _Placed(application.name, program.service, health, is_overdue)
 
-    def _is_only_reduced(self, placed: Placed, machines: set[str]) -> bool:
+    def _is_only_reduced(self, placed: _Placed, machines: set[str]) -> bool:
         """Return True if a program is degraded, and its only faults are on the given machines."""
         if placed.health.kind == "worker":
             worker = self._programs.judge(placed.service)
@@ -550,7 +532,7 @@ class PlacementStates:
         faulty_on = {machine_of_instance(name, placed.health.version) for name in health.faulty}
         return not health.cause and faulty_on <= machines
 
-    def _common_cause(self) -> SilentMachines | None:
+    def _common_cause(self) -> _SilentMachines | None:
         return self._silent if self._silent.machines and not self._node.is_cut_off else None
 
     def _faults_of(self, application: ApplicationHealth) -> Steps[dict[_Fault, _Duration]]:

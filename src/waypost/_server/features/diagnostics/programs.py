@@ -1,20 +1,11 @@
-"""Track the states of the workers and jobs, and report their problems and metrics.
+"""Turn the runs of the workers and jobs into states, problems and metrics.
 
-A *worker* is a program that runs continuously, and a *job* is one that runs to completion. A *run*
-is one process of a program. The catalog has the runs, and ``program_rules`` derives a state from
-them.
+The lists ``running`` and ``ended`` have the oldest run first. ``ended`` includes the *lost* runs,
+with which the registry has lost contact, so that it never learned how they ended. ``Run.since_ms``
+is the end of a run that has reported its end, and otherwise its start.
 
 Two faults often end by themselves: a worker has too few replicas during a restart, and a job's run
-loses its connection for a moment. This module times them, and ignores them for ``GRACE_NS``.
-
-The rules that turn the runs of a worker or a job into a state and an explanation.
-
-A *worker* is a program that runs continuously, and a *job* is one that runs to completion. A *run*
-is one process of a program, and a worker's running processes are its *replicas*. A run is *lost* if
-the registry has lost contact with it, and so never learned how it ended.
-
-The lists ``running`` and ``ended`` are sorted with the oldest run first, and ``ended`` includes the
-lost runs. ``Run.since_ms`` is the end of a run that has reported its end, and otherwise its start.
+loses its connection for a moment. They are ignored for ``GRACE_NS``.
 """
 
 from collections.abc import Callable, Iterator
@@ -60,7 +51,7 @@ _LISTED_MAX: Final = 5
 """The number of running processes that a list of all programs shows for each."""
 
 
-class Verdict(NamedTuple):
+class _Verdict(NamedTuple):
     """The state of a program."""
 
     state: ProgramState
@@ -68,20 +59,20 @@ class Verdict(NamedTuple):
     """An explanation with advice, if the state is a problem."""
 
 
-def failure_of(ended: Run) -> str:
+def _failure_of(ended: Run) -> str:
     """Return how a run has failed, as the end of a sentence, or "" if it has succeeded."""
     is_lost = ended.exit_code is None and not ended.failure
     return _LOST if is_lost else ended.failure
 
 
-def count_steady_replicas(running: list[Run], ended: list[Run], now_ms: int) -> int:
+def _count_steady_replicas(running: list[Run], ended: list[Run], now_ms: int) -> int:
     """Return the number of replicas that count toward a worker's minimum."""
     if not _latest_failure(ended):
         return len(running)
     return sum(now_ms - run.since_ms >= STEADY_MS for run in running)
 
 
-def judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> Verdict:
+def _judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> _Verdict:
     """Judge a worker that keeps crashing. ``crash`` is the latest crash of the loop."""
     is_any_replica_up = any(
         run.crashes < LOOP_CRASHES or now_ms - run.since_ms >= _RECOVERED_MS for run in running
@@ -103,10 +94,10 @@ def judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> Verdict:
         )
         if now_ms - restarted[-1].since_ms < _RECOVERED_MS:
             why += " Read its log, unless you have fixed the cause."
-    return Verdict("degraded" if is_any_replica_up else "down", why)
+    return _Verdict("degraded" if is_any_replica_up else "down", why)
 
 
-def judge_worker_below_minimum(steady: int, minimum: int, ended: list[Run]) -> Verdict:
+def _judge_worker_below_minimum(steady: int, minimum: int, ended: list[Run]) -> _Verdict:
     """Judge a worker that has ``steady`` replicas, but needs ``minimum``."""
     why = f"It has {steady} of the {minimum} that it needs. " if minimum > 1 else ""
     failure = _latest_failure(ended)
@@ -114,40 +105,40 @@ def judge_worker_below_minimum(steady: int, minimum: int, ended: list[Run]) -> V
         why += f"{_named('A replica', ended[-1])} {failure}. Read its log, and restart it."
     else:
         why += "Start it with 'waypost run --file', or change the declaration."
-    return Verdict("degraded" if steady else "down", why)
+    return _Verdict("degraded" if steady else "down", why)
 
 
-def judge_normal_worker(running: list[Run], ended: list[Run], now_ms: int) -> Verdict:
+def _judge_normal_worker(running: list[Run], ended: list[Run], now_ms: int) -> _Verdict:
     """Judge a worker that has no crash loop and no lasting shortage of replicas."""
     killed = [run for run in ended if _is_recent_kill(run, now_ms)]
     if killed:
         why = f"{_named('A replica', killed[-1])} {KILLED_AT_STOP}."
         advice = "Raise drain, or set the stop_signal that it obeys."
         ends = f"This problem ends at {clock_text(killed[-1].time_ms + _KILL_SHOWN_MS)}."
-        return Verdict("degraded", f"{why} {advice} {ends}")
-    return Verdict("running" if running else "absent")
+        return _Verdict("degraded", f"{why} {advice} {ends}")
+    return _Verdict("running" if running else "absent")
 
 
-def judge_job(running: list[Run], ended: list[Run], now_ms: int) -> Verdict:
+def judge_job(running: list[Run], ended: list[Run], now_ms: int) -> _Verdict:
     """Judge a job by a run that takes too long, or else by the latest run that has ended."""
     overdue = [run for run in running if _is_overdue(run, now_ms)]
     if overdue:
         why = f"{_named('The run', overdue[0])} is still going, and holds up the next one."
         advice = "Stop it, and give the job a timeout or a longer interval."
-        return Verdict("overdue", f"{why} {advice}")
+        return _Verdict("overdue", f"{why} {advice}")
 
     if not ended:
-        return Verdict("never ran")
+        return _Verdict("never ran")
     failure = _latest_failure(ended)
     if not failure:
-        return Verdict("succeeded")
+        return _Verdict("succeeded")
     why = f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again."
-    return Verdict("failed", why)
+    return _Verdict("failed", why)
 
 
 def _latest_failure(ended: list[Run]) -> str:
     """Return how the latest ended run has failed, or "" if it has succeeded or there is none."""
-    return failure_of(ended[-1]) if ended else ""
+    return _failure_of(ended[-1]) if ended else ""
 
 
 def _is_overdue(running: Run, now_ms: int) -> bool:
@@ -205,15 +196,17 @@ class _GraceTimers:
 
 
 class ProgramStates:
-    """The only source of the state of a worker or a job."""
+    """Decides the state of each worker and job, for all parts that show it."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._grace = _GraceTimers(node)
         self._faulty: dict[ServiceName, ProgramHealth] = {}
         """The programs whose state was a problem when ``judge`` last saw them."""
-        node.observers.on_applied.append(self._judge_changed)
-        node.problems.add_filtered(self._problems)
+
+    def attach(self) -> None:
+        self._node.observers.on_applied.append(self._judge_changed)
+        self._node.problems.add_filtered(self._problems)
 
     def update(self) -> Steps[None]:
         """Judge all programs, and forget those that are no longer declared."""
@@ -260,7 +253,7 @@ class ProgramStates:
         if not running and is_paused(catalog, "workers" if kind == "worker" else "jobs", name):
             self._grace.update(name, has_fault=False)
             minimum = 0 if kind == "worker" else None
-            state, why = Verdict("absent", "It is paused, because it has replicas = 0.")
+            state, why = _Verdict("absent", "It is paused, because it has replicas = 0.")
         elif kind == "worker":
             minimum = catalog.declarations.workers[name].min_instances
             state, why = self._judge_worker(name, minimum, running, ended)
@@ -282,20 +275,20 @@ class ProgramStates:
 
     def _judge_worker(
         self, name: ServiceName, minimum: int, running: list[Run], ended: list[Run]
-    ) -> Verdict:
+    ) -> _Verdict:
         """Judge a worker that needs ``minimum`` replicas."""
         now_ms = self._now_ms()
-        steady = count_steady_replicas(running, ended, now_ms)
+        steady = _count_steady_replicas(running, ended, now_ms)
         self._grace.update(name, has_fault=steady < minimum)
 
         loop_crashes = worker_loops(self._node.catalog, name, now_ms)
         if loop_crashes:
-            return judge_crash_loop(loop_crashes[-1], running, now_ms)
+            return _judge_crash_loop(loop_crashes[-1], running, now_ms)
         if self._grace.has_expired(name):
-            return judge_worker_below_minimum(steady, minimum, ended)
-        return judge_normal_worker(running, ended, now_ms)
+            return _judge_worker_below_minimum(steady, minimum, ended)
+        return _judge_normal_worker(running, ended, now_ms)
 
-    def _judge_job(self, name: ServiceName, running: list[Run], ended: list[Run]) -> Verdict:
+    def _judge_job(self, name: ServiceName, running: list[Run], ended: list[Run]) -> _Verdict:
         """Judge a job. During the grace, the runs that may reconnect do not count as ended."""
         self._grace.update(name, has_fault=any(_may_reconnect(run) for run in ended))
         if not self._grace.has_expired(name):
@@ -342,7 +335,7 @@ def _view(run: Run, *, is_running: bool) -> ProgramRun:
     if is_running:
         return view
 
-    failure = failure_of(run)
+    failure = _failure_of(run)
     if not failure:
         return replace(view, state="ended", failure=failure)
     return replace(view, state="failed" if run.failure else "lost", failure=failure)

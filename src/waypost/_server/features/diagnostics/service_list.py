@@ -1,7 +1,4 @@
-"""List the services with their states, as the sender of the current request may see them.
-
-The orders in which the overview can list services.
-"""
+"""List and sort the services with their states, as the principal may see them."""
 
 from collections.abc import Callable, Iterable
 from contextlib import aclosing
@@ -77,7 +74,7 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     )
 
 
-def causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], Any]:
+def _causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], Any]:
     """Return the sort key by health in which a service follows its failing dependencies.
 
     ``depth_of`` returns the length of the longest chain of failing services that a service calls.
@@ -136,8 +133,6 @@ class ServiceRow(msgspec.Struct, frozen=True, gc=False):
 
 
 class ServiceList:
-    """Selects, describes and sorts the services that the diagnostic queries return."""
-
     def __init__(
         self,
         registry: NodeRegistry,
@@ -156,12 +151,14 @@ class ServiceList:
         self._query: Query | None = None
         self._matches: dict[str, _Match] = {}
         """The result of ``_query`` by service. The web console repeats its query every second."""
-        # Drop a service's entry when its last instance is removed.
-        registry.unfiltered.on_removal(self._matches, self._matches.pop)
 
-        self._rank_of = causes_first(problems.depth_of)
+        self._rank_of = _causes_first(problems.depth_of)
         self._rows: dict[str, ServiceRow] = {}
         """The latest row of each usable service that has not changed since it was listed."""
+
+    def attach(self) -> None:
+        # Drop a service's entry when its last instance is removed.
+        self._registry.unfiltered.on_removal(self._matches, self._matches.pop)
         self._node.observers.on_services_changed.append(self._forget_rows)
 
     def _forget_rows(self, names: Iterable[str]) -> None:

@@ -1,20 +1,8 @@
 """Turn the states of the services into problems, and list the root causes first.
 
-A service is *unhealthy* if its state is down or degraded. Its *dependencies* are the unhealthy
-services that it calls, and that may be the cause of its own state. For example, if "shop" calls
-"orders", and "orders" calls "db", and all three are unhealthy, the problem of "db" is listed first.
-
-``shows`` tests whether the reader of the problems may see a service. ``with_private`` says whether
-the reader may also see the names of callers, machines and dependencies.
-
-Keep the list of unhealthy services current, with a limited amount of work per tick.
-
-A *scan* judges each service that may have changed. Its work is measured in *steps*, where one step
-is the time that it takes to examine one instance. Each of the node's periodic ticks has a budget of
-steps, and a scan that needs more continues at the next tick.
-
-A judged service then *rests*: the following scans skip it until the cost of the recent scans is
-spread over enough ticks. Services that keep changing thus cost little, and do not delay the others.
+The *dependencies* of an unhealthy service are the unhealthy services that it calls, and that may be
+the cause of its own state. For example, if "shop" calls "orders", and "orders" calls "db", and all
+three are unhealthy, the problem of "db" is listed first.
 """
 
 from collections import defaultdict
@@ -142,7 +130,9 @@ class ServiceProblems:
         self.dependencies: dict[ServiceName, list[ServiceName]] = {}
         """The dependencies of each unhealthy service that has any."""
         self._depths: dict[ServiceName, int] = {}
-        node.problems.add_filtered(self._problems)
+
+    def attach(self) -> None:
+        self._node.problems.add_filtered(self._problems)
 
     def depth_of(self, name: ServiceName) -> int:
         """Return the length of a service's longest chain of dependencies, or 0 if it has none."""
@@ -186,7 +176,6 @@ class ServiceProblems:
         return consumer if is_service else identity
 
     def _problems(self, shows: Shows, with_private: bool) -> list[NodeProblem]:
-        """Return the problems that the reader may see."""
         problems = [*self._state_problems(shows), *self._call_problems(shows, with_private)]
         if not self._node.is_cut_off:  # Without a quorum, the judgments may be outdated.
             problems = list(self._explained(problems, shows, with_private=with_private))
@@ -303,7 +292,15 @@ def _affects_callers(health: ServiceHealth) -> bool:
 
 
 class ServiceScan:
-    """Judges services with ``ServiceStates``, and stores the results in ``ServiceProblems``."""
+    """Keeps ``ServiceProblems.judgments`` current, with a limited amount of work per tick.
+
+    A *scan* judges each service that may have changed. Its work is measured in *steps*, where one
+    step is the time that it takes to examine one instance. Each tick has a budget of steps, and a
+    scan that needs more continues at the next tick.
+
+    A judged service then *rests*: the following scans skip it until the cost of the recent scans is
+    spread over enough ticks. Services that keep changing thus cost little, and delay no others.
+    """
 
     def __init__(self, node: Node, states: ServiceStates, problems: ServiceProblems) -> None:
         self._node = node
@@ -321,7 +318,9 @@ class ServiceScan:
         """The ticks until the next scan begins, or 0 during a scan."""
         self._steps = self._scan_forever()
         """The scan in progress. Taking one item from this generator performs one step."""
-        node.observers.on_services_changed.append(self._queued.update)
+
+    def attach(self) -> None:
+        self._node.observers.on_services_changed.append(self._queued.update)
 
     def queue_uncertain_services(self) -> None:
         """Queue the services that can gain or lose a problem without a change to the catalog."""
@@ -382,7 +381,6 @@ class ServiceScan:
             yield
 
     def _judge(self, name: ServiceName) -> Iterator[None]:
-        """Judge one service, and store the result."""
         judgment = yield from self._states.judge(name)
         if judgment.reason:  # Only an unhealthy service has a reason.
             self._problems.judgments[name] = judgment

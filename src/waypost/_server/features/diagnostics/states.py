@@ -1,36 +1,18 @@
 """Decide the state of a service.
 
-``ServiceStates.judge`` is the only source of the state in the lists, the console, the problems, the
-metrics and the alerts. The state is only displayed, and never decides who gets calls.
-
-An instance is *suspect*, or *silent*, if the registry has lost contact with it, and is otherwise
-*heard*. It is *usable*, or *pickable*, if consumers may pick it for calls. A version is *rejected*
-if the service's routing rule has that verdict on it.
+``ServiceStates.judge`` gives the state to the lists, the console, the problems, the metrics and the
+alerts. The state is only displayed, and never decides who gets calls.
 
 Two labels say what is wrong with a service:
 
-- The ``Reason`` is internal, and selects the message of the service's problem. Every service that
-  is down or degraded has one.
+- The ``Reason`` is internal, and selects the message of the service's problem. Every unhealthy
+  service has one.
 - The ``Cause`` is shown by the APIs, and exists in only two cases. For a service without instances,
   it equals the reason: "crashed", "declared" or "called". For one with usable instances, it says
   how calls go wrong: "unreachable", "rejecting", "failing", "instance" or "impaired".
 
 The explanation is built from *notes*, each about one instance, and *advice* about the whole
 service. Together they are the *details*. ``ServiceHealth.why`` is a summary plus the details.
-
-Count the instances of each service by health and version, and cache the result.
-
-An instance is *suspect* if the registry has lost contact with it, and is otherwise *heard*. A
-*pickable* instance is one that a load balancer may choose. A *resolvable* one is pickable, or would
-be if it were heard. A version is *rejected* if the service's routing rule says so.
-
-``Steps`` are generators that yield regularly, so that other work can run.
-
-Sum up the faults that the reported calls show on the usable instances of one service.
-
-An instance is *broken* if its calls fail, or if some callers cannot reach it. The other faults,
-such as slow responses, only impair it. A fault *stands out* if the other instances are known to do
-better. If no fault stands out, the fault is *common*: it is probably that of the whole service.
 """
 
 from collections import Counter
@@ -93,7 +75,6 @@ Reason = Literal[
     "partly silent",  # The heard instances cannot replace the silent ones.
     "impaired",  # It has any other fault.
 ]
-"""Why a service is down or degraded. The reason selects the message of its problem."""
 
 
 class InstanceSummary(msgspec.Struct, gc=False):
@@ -114,110 +95,6 @@ class InstanceSummary(msgspec.Struct, gc=False):
     """True if an instance is suspect, or is critical without being drained or in maintenance."""
 
 
-class InstanceSummaries:
-    """A cache of the summary of each service's instances."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._cache: dict[ServiceName, InstanceSummary] = {}
-        self.evicted_from: set[ServiceName] = set()
-        """The services that have lost a resolvable instance in a crash.
-
-        ``ServiceStates`` adds them. A service is removed once a summary finds another resolvable
-        instance, or when it has no instances left.
-        """
-        node.observers.on_services_changed.append(self._forget)
-
-    def _forget(self, names: Iterable[ServiceName]) -> None:
-        for name in names:
-            self._cache.pop(name, None)
-            if name not in self._node.catalog.services.by_name:
-                self.evicted_from.discard(name)
-
-    def is_rejected(self, record: Record) -> bool:
-        """Return True if the service's routing rule has rejected the instance's version."""
-        rule = self._node.catalog.routing(record.instance.service)
-        return rule is not None and rule.verdict_on(record.instance.version) == "rejected"
-
-    def _revisions(self, name: ServiceName) -> tuple[Revision | None, Revision]:
-        catalog = self._node.catalog
-        return catalog.service_revision(name), catalog.checks.revision_of(name)
-
-    def summarize(self, name: ServiceName) -> Steps[InstanceSummary]:
-        """Summarize a service's instances. The result is cached until the service changes."""
-        catalog = self._node.catalog
-        revisions = self._revisions(name)
-        cached = self._cache.get(name)
-        if cached is not None and cached.revisions == revisions:
-            return cached
-
-        summary = InstanceSummary(
-            ServiceHealth(name, instances=0, pickable=0, by_health={}), revisions
-        )
-        pickable = 0
-        rejected = 0
-        counts = Counter[str]()
-        versions = Counter[str]()
-
-        for record in catalog.records(name):
-            counts["suspect" if record.suspect else record.health] += 1
-            versions[record.instance.version] += 1
-            if is_pickable(record):
-                pickable += 1
-                if self.is_rejected(record):
-                    rejected += 1
-                if not summary.is_checked:
-                    summary.is_checked = bool(catalog.checks.own(key_of(record)))
-            elif is_resolvable(record) or self._has_failed(record):
-                summary.has_failures = True
-                if is_resolvable(record):  # It would be pickable, but it is suspect.
-                    summary.has_suspects = True
-                # One note more than can be named shows that further instances are affected.
-                if len(summary.failed) <= NAMED_MAX and not self.is_rejected(record):
-                    summary.failed[record.instance.id] = _failure_note(record)
-            yield
-
-        if summary.has_suspects:
-            summary.needs_suspects = yield from self._needs_suspects(name)
-        common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
-        summary.health = ServiceHealth(
-            name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
-        )
-
-        # The catalog may have changed while the loop above was paused.
-        if counts and self._revisions(name) == revisions:
-            self._cache[name] = summary
-            if pickable or summary.has_suspects:
-                self.evicted_from.discard(name)
-        return summary
-
-    def _needs_suspects(self, name: ServiceName) -> Steps[bool]:
-        """Return True if a service has a suspect instance that its heard ones cannot replace."""
-        catalog = self._node.catalog
-        census = Census(catalog.routing(name))
-        suspect_by_version = dict[str, Record]()
-        for record in catalog.records(name):
-            census.add(record)
-            if record.suspect and is_resolvable(record):
-                suspect_by_version[record.instance.version] = record
-            yield
-
-        # A suspect instance is dispensable if at least half of its version's instances are heard,
-        # or if a version with a larger share of the calls has a heard instance.
-        return not all(
-            census.is_half_heard(record) or census.has_heard_larger_share(record)
-            for record in suspect_by_version.values()
-        )
-
-    def _has_failed(self, record: Record) -> bool:
-        """Return True if an instance is critical, but neither drained nor in maintenance."""
-        if record.health != "critical" or is_drained(record):
-            return False
-        table = self._node.catalog.checks
-        checks = (*table.own(key_of(record)), *table.of_node(record.instance.node))
-        return not any(state.check.id.startswith(MAINTENANCES) for state in checks)
-
-
 def _failure_note(record: Record) -> str:
     word = "suspect" if record.suspect else "critical"
     note = f"{located(record.instance)} is {word}"
@@ -225,8 +102,13 @@ def _failure_note(record: Record) -> str:
     return f"{note} ({why})." if why else f"{note}."
 
 
-class FaultyInstances:
-    """The usable instances of a service that have a fault. There may be none."""
+class _FaultyInstances:
+    """The usable instances of a service on which the reported calls show a fault, if any.
+
+    An instance is *broken* if its calls fail, or if some callers cannot reach it. The other faults,
+    such as slow responses, only impair it. A fault *stands out* if the other instances are known to
+    do better. If none does, the fault is *common*: it is probably that of the whole service.
+    """
 
     def __init__(self, faulty: list[tuple[Instance, InstanceFault]]) -> None:
         self.faults = [fault for _, fault in faulty]
@@ -308,8 +190,18 @@ class ServiceStates:
         self._traffic = traffic
         self._faults = faults
         self.losses = Losses(node)
-        self._summaries = InstanceSummaries(node)
-        node.observers.on_applied.append(self._on_applied)
+        self._summaries: dict[ServiceName, InstanceSummary] = {}
+        self._evicted_from: set[ServiceName] = set()
+        """The services that have lost a resolvable instance in a crash.
+
+        A service is removed once a summary finds another resolvable instance, or when it has no
+        instances left.
+        """
+
+    def attach(self) -> None:
+        self.losses.attach()
+        self._node.observers.on_services_changed.append(self._forget_summaries)
+        self._node.observers.on_applied.append(self._on_applied)
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
         """Note the services with a crash, and forget the calls of removed or replaced instances."""
@@ -317,7 +209,7 @@ class ServiceStates:
         registered = self._node.catalog.services.by_name
         for record in applied.crashed:
             if is_resolvable(record) and record.instance.service in registered:
-                self._summaries.evicted_from.add(record.instance.service)
+                self._evicted_from.add(record.instance.service)
 
         for record, _incarnation in applied.superseded:
             calls.forget(*key_of(record))
@@ -353,7 +245,7 @@ class ServiceStates:
 
     def judge(self, name: ServiceName) -> Steps[Judgment]:
         """Return the state of a service. ``basis_of`` must cover everything that this reads."""
-        instances = yield from self._summaries.summarize(name)
+        instances = yield from self._summarize(name)
         health = self._with_settings(name, instances.health)
         notes = self.losses.notes(name) | instances.failed
 
@@ -437,7 +329,7 @@ class ServiceStates:
         return _Verdict(state, reason, cause, notes, advice, faulty.blocked_machines)
 
     def _cause_and_advice(
-        self, health: ServiceHealth, faulty: FaultyInstances
+        self, health: ServiceHealth, faulty: _FaultyInstances
     ) -> tuple[Cause | None, str]:
         """Return how the calls to a service with usable instances go wrong, and the advice.
 
@@ -455,7 +347,7 @@ class ServiceStates:
         return cause, _joined(faulty.common_advice(), advice)
 
     def _why_degraded(
-        self, health: ServiceHealth, instances: InstanceSummary, faulty: FaultyInstances
+        self, health: ServiceHealth, instances: InstanceSummary, faulty: _FaultyInstances
     ) -> Reason | None:
         """Return the most serious reason other than "impaired", or None if none applies."""
         if faulty.is_any_broken or health.service in self._traffic.call_health.failing:
@@ -469,21 +361,107 @@ class ServiceStates:
     def _why_unusable(self, name: ServiceName, instances: InstanceSummary) -> Reason:
         if instances.has_suspects:
             return "suspect"
-        has_expired = (
-            name in self._summaries.evicted_from or self._missing.crash_of(name) is not None
-        )
+        has_expired = name in self._evicted_from or self._missing.crash_of(name) is not None
         return "lost" if has_expired or instances.has_failures else "out of use"
 
-    def _faulty_instances(self, name: ServiceName) -> Steps[FaultyInstances]:
+    def _faulty_instances(self, name: ServiceName) -> Steps[_FaultyInstances]:
         """Return the faults of the instances that should get calls."""
         usable_faults: list[tuple[Instance, InstanceFault]] = []
         faults = yield from self._traffic.instance_calls.faults(name)
         for instance_id in sorted(faults):
             record = self._node.catalog.find(name, instance_id)
-            if record and is_pickable(record) and not self._summaries.is_rejected(record):
+            if record and is_pickable(record) and not self._is_rejected(record):
                 usable_faults.append((record.instance, faults[instance_id]))
             yield
-        return FaultyInstances(usable_faults)
+        return _FaultyInstances(usable_faults)
+
+    def _forget_summaries(self, names: Iterable[ServiceName]) -> None:
+        for name in names:
+            self._summaries.pop(name, None)
+            if name not in self._node.catalog.services.by_name:
+                self._evicted_from.discard(name)
+
+    def _is_rejected(self, record: Record) -> bool:
+        rule = self._node.catalog.routing(record.instance.service)
+        return rule is not None and rule.verdict_on(record.instance.version) == "rejected"
+
+    def _revisions(self, name: ServiceName) -> tuple[Revision | None, Revision]:
+        catalog = self._node.catalog
+        return catalog.service_revision(name), catalog.checks.revision_of(name)
+
+    def _summarize(self, name: ServiceName) -> Steps[InstanceSummary]:
+        """Summarize a service's instances. The result is cached until the service changes."""
+        catalog = self._node.catalog
+        revisions = self._revisions(name)
+        cached = self._summaries.get(name)
+        if cached is not None and cached.revisions == revisions:
+            return cached
+
+        summary = InstanceSummary(
+            ServiceHealth(name, instances=0, pickable=0, by_health={}), revisions
+        )
+        pickable = 0
+        rejected = 0
+        counts = Counter[str]()
+        versions = Counter[str]()
+
+        for record in catalog.records(name):
+            counts["suspect" if record.suspect else record.health] += 1
+            versions[record.instance.version] += 1
+            if is_pickable(record):
+                pickable += 1
+                if self._is_rejected(record):
+                    rejected += 1
+                if not summary.is_checked:
+                    summary.is_checked = bool(catalog.checks.own(key_of(record)))
+            elif is_resolvable(record) or self._has_failed(record):
+                summary.has_failures = True
+                if is_resolvable(record):  # It would be pickable, but it is suspect.
+                    summary.has_suspects = True
+                # One note more than can be named shows that further instances are affected.
+                if len(summary.failed) <= NAMED_MAX and not self._is_rejected(record):
+                    summary.failed[record.instance.id] = _failure_note(record)
+            yield
+
+        if summary.has_suspects:
+            summary.needs_suspects = yield from self._needs_suspects(name)
+        common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
+        summary.health = ServiceHealth(
+            name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
+        )
+
+        # The catalog may have changed while the loop above was paused.
+        if counts and self._revisions(name) == revisions:
+            self._summaries[name] = summary
+            if pickable or summary.has_suspects:
+                self._evicted_from.discard(name)
+        return summary
+
+    def _needs_suspects(self, name: ServiceName) -> Steps[bool]:
+        """Return True if a service has a suspect instance that its heard ones cannot replace."""
+        catalog = self._node.catalog
+        census = Census(catalog.routing(name))
+        suspect_by_version = dict[str, Record]()
+        for record in catalog.records(name):
+            census.add(record)
+            if record.suspect and is_resolvable(record):
+                suspect_by_version[record.instance.version] = record
+            yield
+
+        # A suspect instance is dispensable if at least half of its version's instances are heard,
+        # or if a version with a larger share of the calls has a heard instance.
+        return not all(
+            census.is_half_heard(record) or census.has_heard_larger_share(record)
+            for record in suspect_by_version.values()
+        )
+
+    def _has_failed(self, record: Record) -> bool:
+        """Return True if an instance is critical, but neither drained nor in maintenance."""
+        if record.health != "critical" or is_drained(record):
+            return False
+        table = self._node.catalog.checks
+        checks = (*table.own(key_of(record)), *table.of_node(record.instance.node))
+        return not any(state.check.id.startswith(MAINTENANCES) for state in checks)
 
 
 def _joined(*sentences: str) -> str:

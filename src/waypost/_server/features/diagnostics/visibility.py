@@ -1,9 +1,4 @@
-"""Tests for the services that a diagnostic query may show to the current principal.
-
-The *principal* is the sender of the current request.
-
-Limit the problems in a node's status to those that concern one namespace.
-"""
+"""Limit the results of a diagnostic query to a namespace, and to what the principal may see."""
 
 from collections.abc import Callable
 from functools import partial
@@ -39,7 +34,6 @@ _OF_APPLICATIONS: Final = ("ReplicaMissing", "ReplicaUnrecorded", "ProgramStoppe
 
 
 def principal_may_inspect(service: str) -> bool:
-    """Return True if the principal may see a service's consumers and the authors of its changes."""
     return may_inspect(effective_identity(PRINCIPAL.get()), service)
 
 

@@ -1,14 +1,28 @@
-"""The distribution of calls among instances, and the traffic that clients report.
+"""The traffic that clients report, and the distribution of calls among versions and instances.
 
-``routing`` stores the splits between versions, and ``rollouts`` changes them step by step.
-``reports`` receives the consumers' counts, which ``store`` retains and ``views`` presents.
-``load_rounds`` turns the providers' load into weights. Reports are relayed outside the log.
+A traffic report takes these steps, none of which involves the log:
 
-``reports`` relies on ``report_validation``, ``known_versions``, ``report_cost``, ``report_limits``,
-``report_relay`` and ``clock``. ``store`` consists of ``slots``, ``series`` and ``provider_excess``.
-``instance_calls`` keeps an ``attempt_history`` for each instance, which ``instance_faults`` judges.
-``worst_routes`` selects an overview from ``failing_routes``.
+1. ``Traffic.accept`` in ``reports`` validates it, and relays it to all peers. A gateway knows only
+   addresses, so ``gateway_reports`` first finds the instances behind them.
+2. On every node, ``store`` adds it to the sums of its slots, which ``views`` presents.
+3. ``call_health``, ``instance_calls``, ``failing_routes`` and ``last_calls`` look for failing
+   services, faulty instances, failing routes and idle instances. The diagnostics show them.
+4. The package ``rollouts`` compares a canary with the old version, and changes the routing rule.
 
-Every source counts in a ``Tally`` (``_protocol/reports/tally.py``). The store keeps the consumers'
-side and the providers apart, and ``merging`` subtracts their ``sums``, so that a call counts once.
+``routing`` stores the rules, and ``load_rounds`` turns the providers' load into weights.
+
+Terms:
+
+- A *reporter* is the sender of traffic reports. Its *kind*, such as "provider" or "tcp", is a
+  ``TrafficSource``, and is called the source in the APIs.
+- A report has one *row* of counts for each instance that was called.
+- The consumers (``called``) and the providers (``served``) are two *sides*, which may both report
+  the same attempt. Requests that only the providers report are *unaccounted*.
+- A *slot* is a period of ten seconds, numbered by its start time divided by ``SLOT_S``. It is
+  *closed* once all reports for it are due. The last three closed slots are the *window*.
+- An attempt is *overdue* once it has waited ``OVERDUE_S`` for a response. It counts as a request
+  only when it ends.
+- Latencies are histogram *buckets*, which grow exponentially. A higher number is slower.
+
+Times in seconds are those of ``TrafficClock``, which never jumps.
 """

@@ -1,18 +1,17 @@
-"""Finds the services whose calls fail, from the calls that consumers and providers report.
+"""Find the services whose calls fail, from the calls that consumers and providers report.
 
-A *call* may consist of several attempts, so a retry that succeeds is no failure. Each calling
-*identity* (an authenticated client) is judged alone, so that the successes of one never hide the
-failures of another. A service is *failing* if the calls of any identity fail. Only a service that
-has existed can be failing, because any client can invent a name.
+A retry that succeeds is no failure. Each calling identity is judged alone, so that the successes of
+one never hide the failures of another. A service is *failing* if the calls of any identity fail.
+Only a service that has existed can be failing, because any client can invent a name.
 
-Each report leads to a new verdict on its identity:
+Each report leads to a new judgment of its identity:
 
 - The evidence is the latest calls. If there are few, older ones are added.
-- The verdict is valid until the identity's next report is overdue.
+- The judgment is valid until the identity's next report is overdue.
 - The calls are retained until the identity has been idle for ``FORGET_S``.
 
 For example, a client whose only call in each minute fails is failing from its third call on. If it
-then stops calling, the verdict lapses after two minutes, and the calls are forgotten after ten.
+then stops calling, the judgment lapses after two minutes, and the calls are forgotten after ten.
 
 Some callers send no reports. To cover them, the errors that a service's providers report beyond
 those that its consumers report can also make it failing. The other errors of a provider are
@@ -48,9 +47,9 @@ _CALLS_MIN: Final = SAMPLE_MIN / FAILING_SHARE
 ``level_of`` says "failing" if a quarter of the calls fail, and these are at least five.
 """
 VALID_MIN_S: Final = 20.0
-"""How long a verdict lasts at least, which is more than the longest interval between reports."""
+"""How long a judgment lasts at least, which is more than the longest interval between reports."""
 VALID_MAX_S: Final = 120.0
-"""How long a verdict lasts at most, so that a consumer that has stopped is soon ignored."""
+"""How long a judgment lasts at most, so that a consumer that has stopped is soon ignored."""
 FORGET_S: Final = 600.0
 """How long the calls of an idle identity are retained, so that rare failures can add up."""
 PROVIDERS: Final = "its providers"
@@ -116,8 +115,6 @@ class _Caller:
 
 
 class CallHealth:
-    """The latest calls of all identities. Times are in seconds, on a clock that never jumps."""
-
     def __init__(self) -> None:
         self.failing: dict[ServiceName, str] = {}
         """The failing services as of the latest ``judge``, each with an identity that says so."""

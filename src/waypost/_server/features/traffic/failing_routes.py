@@ -1,19 +1,13 @@
 """The routes of each service that fail most, in bounded memory.
 
-A *route* is the method and path of a request, such as "GET /orders/*", or a gRPC method. A service
-keeps ``ROUTES_MAX`` of them. Beyond that, the rarest route is merged into a pattern that covers its
-*siblings*, which differ from it in one segment, or else into one entry for all other failures.
+A service keeps ``ROUTES_MAX`` routes, such as "GET /orders/*" or a gRPC method. Beyond that, the
+rarest route is merged into a pattern that covers its *siblings*, which differ from it in one
+segment, or else into one entry for all other failures. A route shows the side that has counted
+more.
 
 Routes are untrusted text, and a path may contain private data. Only ``Diagnostics`` reads them, to
 display them to a client that has the permission. They must not enter a problem, a verdict or a
 metric, which are logged, replicated or sent elsewhere.
-
-The callers and the provider may both report an attempt, so a route shows the side that has counted
-more. Times are in seconds, on a clock that never jumps.
-
-Select the failing routes for the overview of all services.
-
-A *route* is the method and path of a request, such as "GET /orders/*", or a gRPC method.
 """
 
 from collections.abc import Callable
@@ -65,7 +59,7 @@ _OTHERS: Final = _Key(route="", version="")
 class _Failures(msgspec.Struct, gc=False):
     """The failures of one route and version, since it was last forgotten."""
 
-    owner: str
+    account: str
     """The identity whose share of the memory includes this entry."""
     first_s: float
     last_s: float
@@ -169,8 +163,6 @@ def _pattern_for(key: _Key, routes: _Routes, *, may_add: bool) -> _Key:
 
 
 class FailingRoutes:
-    """The failing routes of all services."""
-
     def __init__(self) -> None:
         self.services: dict[ServiceName, _Routes] = {}
         self._limit = SharedLimit(ROWS_MAX)
@@ -187,11 +179,11 @@ class FailingRoutes:
 
         ``rejected`` is the version that a rollout of the service has rejected most recently.
         """
-        if reporter.source == "tcp":  # A TCP proxy sees no routes.
+        if reporter.kind == "tcp":  # A TCP proxy sees no routes.
             return
 
         routes = self.services.setdefault(name, {})
-        is_provider = reporter.source == "provider"
+        is_provider = reporter.kind == "provider"
         # ``unrouted`` ends up as the errors without a route. Failed connections are left out.
         unrouted = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
         for route, status, count in row.routes:
@@ -219,14 +211,14 @@ class FailingRoutes:
             removable = {key: entry for key, entry in routes.items() if key not in receivers}
             rarest_key = _rarest(removable, rejected, now_s)
             rarest = routes.pop(rarest_key)
-            self._limit.add(rarest.owner, -1)
+            self._limit.add(rarest.account, -1)
 
             receiver = _pattern_for(rarest_key, routes, may_add=may_add_pattern)
             receivers.add(receiver)
             if receiver != _OTHERS:
                 may_add_pattern = False
 
-            failures = self._entry(routes, receiver, rarest.owner, first_s=rarest.first_s)
+            failures = self._entry(routes, receiver, rarest.account, first_s=rarest.first_s)
             if failures is not None:
                 failures.merge(rarest)
 
@@ -236,7 +228,7 @@ class FailingRoutes:
         ``first_s`` is the time of the first failure that a new entry will count.
         """
         if key not in routes and self._limit.take(identity):
-            routes[key] = _Failures(owner=identity, first_s=first_s, last_s=first_s)
+            routes[key] = _Failures(account=identity, first_s=first_s, last_s=first_s)
         return routes.get(key)
 
     def of(
@@ -244,7 +236,7 @@ class FailingRoutes:
     ) -> list[FailingRoute]:
         """Return a service's routes, beginning with the one that fails most now."""
         routes = self.services.get(name, {})
-        if routes.keys() <= {_OTHERS}:  # The service's sources report no routes.
+        if routes.keys() <= {_OTHERS}:  # The service's reporters send no routes.
             return []
 
         listed = list[FailingRoute]()
@@ -277,7 +269,7 @@ class FailingRoutes:
             for key, failures in list(routes.items()):
                 if now_s - failures.last_s > RETAINED_S:
                     del routes[key]
-                    self._limit.add(failures.owner, -1)
+                    self._limit.add(failures.account, -1)
             if not routes:
                 self.services.pop(name, None)
             yield

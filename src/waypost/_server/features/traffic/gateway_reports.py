@@ -1,16 +1,11 @@
 """Turn the attempts that a gateway reports by address into traffic reports.
 
-An *attempt* is one request to one instance. A *call* is a client's request as a whole, which has
-several attempts if it is retried. Its last attempt decides whether the call has failed.
+The last attempt of a call decides whether the call has failed.
 
-Find the instance and version behind an address, for the sources that only know addresses.
-
-A *source* is a sender of traffic reports, such as a gateway.
-
-A lookup always names the service, because any tenant can register any address in a service of its
-own. The index of a service is built on first use, from the catalog and its history, so writes cost
-nothing extra. The history also has the instances that have just left, whose last failures are
-reported after their removal.
+A lookup of an address always names the service, because any tenant can register any address in a
+service of its own. The index of a service is built on first use, from the catalog and its history,
+so writes cost nothing extra. The history also has the instances that have just left, whose last
+failures are reported after their removal.
 """
 
 from collections.abc import Callable
@@ -37,7 +32,7 @@ from waypost.model import InstanceId, Record, Revision, ServiceName
 LEFT_MS: Final = 120_000
 """How long an instance is found after it has left. Gateways give up on a request after a minute."""
 INDEX_MS: Final = 60_000
-"""The age at which an index is dropped, which frees those that no source needs any more."""
+"""The age at which an index is dropped, which frees those that no reporter needs any more."""
 _HOLDERS_MAX: Final = 8
 """The number of instances that are remembered for one address, which keeps a lookup cheap."""
 
@@ -130,7 +125,7 @@ class ServiceAddresses:
 
 
 class AddressIndexes:
-    """The indexes of the services on which sources have recently reported by address."""
+    """The indexes of the services that have recently had reports by address."""
 
     def __init__(self, catalog: Callable[[], Catalog], cluster_ms: Callable[[], int]) -> None:
         self._catalog = catalog

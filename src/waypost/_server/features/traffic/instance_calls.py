@@ -1,12 +1,9 @@
 """Collect the latest attempts on every instance, to find those that fail or are slow.
 
-Callers stop using (*eject*) a failing instance after a few attempts, and their retries hide the
-failures. An instance is therefore judged by its latest attempts, and not by a window of time. The
-fault ends when attempts succeed again, when the instance restarts, or after ``RETAINED_S`` without
-attempts. ``instance_faults`` has the rules of that judgment.
-
-The callers and the providers are two *sides* that are judged separately, because both may report
-the same attempt. Times are in seconds, on a clock that never jumps.
+Callers eject a failing instance after a few attempts, and their retries hide the failures. An
+instance is therefore judged by its latest attempts, and not by a window of time. The fault ends
+when attempts succeed again, when the instance restarts, or after ``RETAINED_S`` without attempts.
+``instance_faults`` has the rules of that judgment, which it applies to each side separately.
 """
 
 from collections import Counter
@@ -76,13 +73,11 @@ class _Service(msgspec.Struct, gc=False):
     """The recent reports on one service."""
 
     by_providers: ServiceAttempts
-    """The attempts that the providers report."""
     by_callers: ServiceAttempts
-    """The attempts that the callers report."""
     callers: dict[tuple[str, str], float] = {}
     """The time of the latest report of each consumer name and identity."""
     called_s: float = -inf
-    """The time of the latest report from a source that sees calls, and not only connections."""
+    """The time of the latest report from a reporter that sees calls, and not only connections."""
     succeeded_s: float = -inf
     """The time of the latest report with a success."""
     long_call_s: float = -inf
@@ -95,8 +90,7 @@ class _Service(msgspec.Struct, gc=False):
     def count_hung(self, counts: Counts, now_s: float) -> int:
         """Return how many unfinished attempts of a report count as failures.
 
-        An attempt is *overdue* if it has had no response for ``OVERDUE_S``. That shows a hang,
-        unless the service has recently completed such long calls.
+        An overdue attempt shows a hang, unless the service has recently completed such long calls.
         """
         has_long_calls = now_s - self.long_call_s <= RETAINED_S
         return 0 if has_long_calls else counts.overdue
@@ -122,18 +116,18 @@ class InstanceCalls:
             service = _Service(by_providers=ServiceAttempts(), by_callers=ServiceAttempts())
             self._services[name] = service
 
-        is_caller = reporter.source != "provider"
+        is_caller = reporter.kind != "provider"
         caller = (reporter.consumer, reporter.identity)
         if is_caller and (len(service.callers) < _CALLERS_MAX or caller in service.callers):
             service.callers[caller] = now_s
 
         side = service.by_callers if is_caller else service.by_providers
         side.reported_s = now_s
-        if reporter.source != "tcp":
+        if reporter.kind != "tcp":
             service.called_s = now_s
         side.total += sum(row.counts.requests for row in rows)
         for row in rows:
-            counts = _without_resets(row.counts) if reporter.source == "tcp" else row.counts
+            counts = _without_resets(row.counts) if reporter.kind == "tcp" else row.counts
             self._add_to_service(name, reporter, counts, now_s)
 
             hung = service.count_hung(counts, now_s)
@@ -154,7 +148,7 @@ class InstanceCalls:
             service.long_call_s = now_s
 
         # A TCP connection does not show a success, because its responses may all be errors.
-        if counts.requests > counts.errors and reporter.source != "tcp":
+        if counts.requests > counts.errors and reporter.kind != "tcp":
             service.succeeded_s = now_s
 
     def _add_to_instance(
@@ -171,17 +165,17 @@ class InstanceCalls:
         if history is None:
             if not self._limit.take(reporter.identity):
                 return
-            history = AttemptHistory(owner=reporter.identity)
+            history = AttemptHistory(account=reporter.identity)
             side.instances[instance_id] = history
 
         # A pool may connect only once after a repair, so one TCP connection must end the fault.
-        is_connected = reporter.source == "tcp" and counts.requests and not counts.errors
+        is_connected = reporter.kind == "tcp" and counts.requests and not counts.errors
         if is_connected and history.status in (CONNECT, CANCELED):
             history.periods.clear()
 
         failed = max(counts.errors, hung)  # An overdue attempt may also be among the errors.
         # The history finds the machines whose callers are blocked, and a provider is no caller.
-        machine = "" if reporter.source == "provider" else reporter.machine
+        machine = "" if reporter.kind == "provider" else reporter.machine
         history.add(counts, failed, machine, now_s)
 
         if counts.requests > counts.errors:
@@ -251,7 +245,7 @@ class InstanceCalls:
 
         for side in self._services[name].sides:
             if (attempts := side.instances.pop(instance_id, None)) is not None:
-                self._limit.add(attempts.owner, -1)
+                self._limit.add(attempts.account, -1)
 
     def expire(self, now_s: float) -> Steps[None]:
         """Forget the reports that are older than ``RETAINED_S``."""
@@ -265,7 +259,7 @@ class InstanceCalls:
                 for instance_id in list(side.instances):
                     attempts = side.instances.get(instance_id)
                     if attempts is not None and attempts.periods[-1].began_s < since_s:
-                        self._limit.add(side.instances.pop(instance_id).owner, -1)
+                        self._limit.add(side.instances.pop(instance_id).account, -1)
                     yield
 
             service.callers = {key: at_s for key, at_s in service.callers.items() if at_s > since_s}

@@ -1,18 +1,8 @@
 """Find the instances of a service that fail their attempts, or are much slower than the others.
 
-An *attempt* is one request to one instance. Each instance is first judged by its own
-``AttemptHistory``, which sums its attempts in short *periods*, and then compared with the others.
-Latencies are histogram *buckets*, in which a higher number is slower. Times are in seconds, on a
-clock that never jumps.
-
-The latest attempts on one instance, and the patterns of failure that they show.
-
-An *attempt* is one request to one instance. It *succeeds* if it ends without an error. A failed
-attempt is *unanswered* if it got no response at all, not even an error response.
-
-Clients report their attempts every few seconds. The reports that arrive at about the same time are
-summed into one *period*. Latencies are histogram *buckets*, in which a higher number is slower.
-Times are in seconds, on a clock that never jumps.
+Each instance is first judged by its own ``AttemptHistory``, and then compared with the others. A
+history sums the reports that arrive at about the same time into one *period*. A failed attempt is
+*unanswered* if it got no response at all, not even an error response.
 """
 
 from bisect import bisect_left
@@ -41,7 +31,6 @@ from waypost.model import InstanceId
 RETAINED_S: Final = 330.0
 """How long attempts count. Callers try an ejected instance again within five minutes."""
 UNANSWERED_STATUSES: Final = (CONNECT, TIMEOUT, CANCELED)
-"""The statuses of the attempts that got no response at all."""
 UNANSWERED_MIN: Final = 2
 """The number of attempts without a response that shows a fault, because two cause an ejection."""
 OTHERS_MIN: Final = 10
@@ -85,8 +74,6 @@ _TICKS_PER_S: Final = 4
 
 
 class FailureCount(NamedTuple):
-    """A number of attempts, and how many of them have failed."""
-
     failed: int
     attempts: int
 
@@ -104,7 +91,6 @@ class _Period(msgspec.Struct, gc=False):
 
     began_s: float
     ended_s: float = -inf
-    """The time of the latest report."""
     failed_s: float = inf
     """The time of the first report with a failure."""
     succeeded: int = 0
@@ -120,7 +106,7 @@ class _Period(msgspec.Struct, gc=False):
 class AttemptHistory(msgspec.Struct, gc=False):
     """The latest attempts on one instance, as its callers or its provider report them."""
 
-    owner: str
+    account: str
     """The identity whose share of the memory includes this entry."""
     periods: list[_Period] = []
     status: str = UNKNOWN
@@ -313,7 +299,6 @@ class ServiceAttempts(msgspec.Struct, gc=False):
     total: int = 0
     """The number of attempts on all instances so far."""
     reported_s: float = -inf
-    """The time of the latest report."""
 
     def faults(self, now_s: float) -> Steps[dict[InstanceId, InstanceFault]]:
         """Return the fault of each instance that has one."""

@@ -2,7 +2,7 @@
 
 A client without calls sends no reports, so silence alone proves nothing. An instance is *idle* only
 if it has a *witness*, which would have reported a call: its own provider, or callers that go on
-reporting their calls to other instances. Times are in seconds, on a clock that never jumps.
+reporting their calls to other instances.
 """
 
 from collections.abc import Callable
@@ -71,15 +71,19 @@ class LastCalls:
             service.missed_s = max(service.missed_s, at_s)
 
     def add(
-        self, source: TrafficSource, name: ServiceName, rows: list[InstanceCounts], now_s: float
+        self,
+        reporter_kind: TrafficSource,
+        name: ServiceName,
+        rows: list[InstanceCounts],
+        now_s: float,
     ) -> None:
         """Note the attempts of a report, in which the ids of unknown instances are ""."""
         service = self._services.get(name) or self._services.setdefault(name, _Service())
-        revision = self._catalog().service_revision(name) if source == "provider" else None
+        revision = self._catalog().service_revision(name) if reporter_kind == "provider" else None
         for row in rows:
-            if source == "tcp" or (source != "provider" and not row.id):
+            if reporter_kind == "tcp" or (reporter_kind != "provider" and not row.id):
                 service.unnamed_s = max(service.unnamed_s, now_s)
-            elif source != "provider":
+            elif reporter_kind != "provider":
                 service.named_s = max(service.named_s, now_s)
             if not row.id:
                 continue
@@ -88,9 +92,9 @@ class LastCalls:
             if instance is None:
                 instance = service.instances[row.id] = _Instance()
             instance.called_s = max(instance.called_s, now_s)
-            if source == "tcp":
+            if reporter_kind == "tcp":
                 instance.has_connections = True
-            elif source == "provider" and instance.checked_revision != revision:
+            elif reporter_kind == "provider" and instance.checked_revision != revision:
                 instance.checked_revision = revision
                 record = (self._catalog().service(name) or {}).get(row.id)
                 instance.provider = record.instance.incarnation if record else None

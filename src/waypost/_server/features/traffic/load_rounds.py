@@ -19,7 +19,7 @@ from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost._protocol.native import wire
 from waypost._server.catalog.state import Catalog
 from waypost._server.indexes import discard_from
-from waypost._server.registry.peers import PeerChannels
+from waypost._server.registry.peers import Channel, PeerChannels
 from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
 
@@ -66,11 +66,10 @@ Listener = Callable[[bytes], None]
 class LoadRounds:
     """Collects the load reports of all services on one node, and publishes instance weights."""
 
-    def __init__(self, peers: PeerChannels, catalog: Callable[[], Catalog]) -> None:
+    def __init__(self, catalog: Callable[[], Catalog]) -> None:
         self._catalog = catalog
         self.round_s = REPORT_S
         """The duration of a round, which depends on the cost of the previous rounds."""
-        self._channel = peers.channel("load", self._take_relayed)
         self._services: dict[ServiceName, LoadWeights] = defaultdict(LoadWeights)
         self._listeners: dict[ServiceName, dict[Listener, None]] = {}
         self._uneven: set[ServiceName] = set()
@@ -81,6 +80,10 @@ class LoadRounds:
         """The processes that have reported in this round, as instance id and process number."""
         self._timer: asyncio.TimerHandle | None = None
         """The timer that ends the current round, or None if no round is running."""
+        self._channel: Channel
+
+    def attach(self, peers: PeerChannels) -> None:
+        self._channel = peers.channel("load", self._take_relayed)
 
     def listen(self, service: ServiceName, listener: Listener) -> None:
         self._listeners.setdefault(service, {})[listener] = None

@@ -1,15 +1,8 @@
-"""Limit the work that traffic reports cause on a node.
+"""Validate traffic reports, and limit the work that they cause on a node.
 
-The cost of a report is estimated in *rows*. A row has the counts of one instance that was called.
-``ReportPace`` asks all clients to report less often when the cost is high, and ``ReportQuota``
-refuses the reports of clients that send too many anyway.
-
-Estimate the CPU time that a traffic report costs a node.
-
-A report has one *row* of counts for each instance that was called. The unit of cost is the time
-that it takes to process one empty row. ``report_limits`` sets its limits in that unit.
-
-Check that a client's traffic report is small enough, and that its numbers fit together.
+The *cost* of a report estimates its CPU time, in units of the time for one empty row.
+``ReportPace`` asks all clients to report less often when the total cost is high, and
+``ReportQuota`` refuses the reports of clients that send too many anyway.
 """
 
 from typing import Final
@@ -29,7 +22,6 @@ from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Invalid
 
 REPORT_COST: Final = 15
-"""The cost of an empty report."""
 CALLS_COST: Final = 1
 """The cost of a report's counts of whole calls to one service."""
 TOTAL_COST: Final = 2

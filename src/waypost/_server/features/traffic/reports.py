@@ -1,18 +1,8 @@
 """Receive traffic reports, and pass them to the parts of a node that store and judge the traffic.
 
-A report has a client's counts of *attempts*, with one *row* for each instance that was called. It
-also counts whole *calls*, each of which may have several attempts. Every node relays the reports of
-its own clients to its peers, so that all nodes know all traffic. Reports are not written to the
-log, because losing some does no harm.
-
-Each report has an estimated *cost* in CPU time (see ``report_cost``). The higher the total cost,
-the less often clients are asked to report.
-
-Send the traffic reports of a node's own clients to its peers, in batches.
-
-Keep the versions and instance ids that a client has invented out of the stored traffic.
-
-A traffic report has one *row* of counts for each instance that was called.
+Every node relays the reports of its own clients to its peers in batches, so that all nodes know all
+traffic. Reports are not written to the log, because losing some does no harm. The versions and
+instance ids that a client has invented are not stored.
 """
 
 import asyncio
@@ -53,7 +43,7 @@ from waypost._server.features.traffic.report_limits import (
 from waypost._server.features.traffic.slots import SLOT_S, Reporter, TrafficClock
 from waypost._server.features.traffic.store import TrafficStore
 from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
-from waypost._server.registry.peers import PeerChannels
+from waypost._server.registry.peers import Channel, PeerChannels, Receiver
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost.errors import Denied, Overloaded
 from waypost.model import Revision, ServiceName, validate_service
@@ -70,8 +60,8 @@ _LATE_S: Final = 2.0
 """How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
 
 OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource, float], None]
-"""A callback that receives an identity, a service, the attempts by instance, their source, and the
-number of seconds since the report's period began.
+"""A callback that receives an identity, a service, the rows, the reporter's kind, and the number of
+seconds since the report's period began.
 
 The counts must not be changed. The identity is "" for a client without a token.
 """
@@ -90,18 +80,21 @@ decode_relayed: Final = msgspec.msgpack.Decoder(tuple[float, list[RelayedReport]
 """Decode a batch into the time at which it was sent, on the sender's clock, and its reports."""
 
 
-class ReportRelay:
+class _ReportRelay:
     """The reports that have not been sent to the peers yet."""
 
-    def __init__(self, broadcast: Callable[[bytes], object], now_s: Callable[[], float]) -> None:
-        self._broadcast = broadcast
+    def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._reports: list[RelayedReport] = []
         self._rows = 0
         self._timer: asyncio.TimerHandle | None = None
+        self._channel: Channel
+
+    def attach(self, peers: PeerChannels, on_batch: Receiver) -> None:
+        self._channel = peers.channel("traffic", on_batch)
 
     def add(self, report: RelayedReport, rows: int) -> None:
-        """Queue a report. ``rows`` is its size, in which the counts of one instance are a row."""
+        """Queue a report whose size is ``rows``."""
         self._reports.append(report)
         self._rows += rows
         if self._rows >= _RELAYED_ROWS_MAX:
@@ -110,7 +103,6 @@ class ReportRelay:
             self._timer = asyncio.get_running_loop().call_later(RELAY_S, self.flush)
 
     def flush(self) -> None:
-        """Send the queued reports now."""
         if self._timer is not None:
             self._timer.cancel()
         reports = self._reports
@@ -118,7 +110,7 @@ class ReportRelay:
         self._rows = 0
         self._timer = None
         if reports:
-            self._broadcast(msgspec.msgpack.encode((self._now_s(), reports)))
+            self._channel.broadcast(msgspec.msgpack.encode((self._now_s(), reports)))
 
 
 class _Scan(NamedTuple):
@@ -129,7 +121,7 @@ class _Scan(NamedTuple):
     versions: frozenset[str]
 
 
-class KnownVersions:
+class _KnownVersions:
     """Checks the rows of reports against the catalog and the stored traffic."""
 
     def __init__(
@@ -190,13 +182,7 @@ class Traffic:
     """Receives the traffic reports of this node's clients and of its peers.
 
     A client's report passes through ``accept`` and ``report``, and a peer's through
-    ``_take_relayed``. Both end in ``_add``, which updates these parts:
-
-    - ``store`` has the rates and latencies, in *slots* of ten seconds.
-    - ``call_health`` finds the services whose calls fail.
-    - ``instance_calls`` finds the instances that fail or are slow.
-    - ``last_calls`` finds the instances that get no calls.
-    - ``_routes`` has the *routes*, such as "GET /orders/*", that fail most.
+    ``_take_relayed``. Both end in ``_add``.
     """
 
     def __init__(
@@ -204,12 +190,10 @@ class Traffic:
         catalog: Callable[[], Catalog],
         clock: Callable[[], int],
         wall_ms: Callable[[], int],
-        peers: PeerChannels,
         is_cut_off: Callable[[], bool],
     ) -> None:
         self.on_counts: list[OnCounts] = []
         """Callbacks that run for every service in every report of the cluster."""
-        channel = peers.channel("traffic", self._take_relayed)
         self.shortest_s = REPORT_S
         """The interval between a client's reports while the node is not busy."""
         self._catalog = catalog
@@ -224,10 +208,14 @@ class Traffic:
 
         self._pace = ReportPace(self._clock.now_s())
         self._quota = ReportQuota()
-        self._versions = KnownVersions(catalog, self.store, self._clock.now_s)
-        self._relay = ReportRelay(channel.broadcast, self._clock.now_s)
+        self._versions = _KnownVersions(catalog, self.store, self._clock.now_s)
+        self._relay = _ReportRelay(self._clock.now_s)
         self._closing: asyncio.Task[None] | None = None
         """The task that closes the store's complete slots."""
+
+    def attach(self, peers: PeerChannels) -> None:
+        """Exchange reports with the other nodes."""
+        self._relay.attach(peers, self._take_relayed)
 
     def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
         """Bring ``call_health`` and ``instance_calls`` up to date."""
@@ -308,7 +296,7 @@ class Traffic:
         now_s = self._clock.now_s()
         self._admit(identity, report, now_s)
         reporter = Reporter(
-            identity, report.consumer, is_own=True, source=report.source, machine=machine
+            identity, report.consumer, is_own=True, kind=report.source, machine=machine
         )
         cost = self._add(reporter, report, now_s)
         self._quota.rows.add(identity, cost)
@@ -336,7 +324,7 @@ class Traffic:
                 relayed.identity,
                 relayed.report.consumer,
                 is_own=False,
-                source=relayed.report.source,
+                kind=relayed.report.source,
                 machine=relayed.machine,
             )
             # The clocks of the nodes differ, so use only the age of the report.
@@ -353,7 +341,7 @@ class Traffic:
                 cost += self._add_attempts(reporter, name, rows, period)
 
         # A provider cannot know how a call has ended for its consumer.
-        if reporter.source != "provider":
+        if reporter.kind != "provider":
             for name, calls in report.calls.items():
                 cost += self._add_calls(reporter, name, calls, period)
         if report.is_partial:
@@ -382,11 +370,11 @@ class Traffic:
         for row in with_errors:
             self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
 
-        self.last_calls.add(reporter.source, name, attempts, ended_s)
+        self.last_calls.add(reporter.kind, name, attempts, ended_s)
         versions = self._store_attempts(reporter, name, attempts, period)
         age_s = self._clock.now_s() - began_s
         for callback in self.on_counts:
-            callback(reporter.identity, name, rows, reporter.source, age_s)
+            callback(reporter.identity, name, rows, reporter.kind, age_s)
         return cost_of_attempts(rows, with_errors, versions)
 
     def _store_attempts(
@@ -411,7 +399,7 @@ class Traffic:
         """Store a consumer's calls to one service, and return their additional cost."""
         _, ended_s = period
         # A TCP proxy cannot see responses, so only calls that find no instance are known to fail.
-        if reporter.source == "tcp":
+        if reporter.kind == "tcp":
             calls = replace(calls, failed=calls.no_instance)
         self.call_health.add(reporter.identity, name, calls, ended_s)
         if not calls.no_instance:
@@ -473,18 +461,19 @@ def _by_version(rows: list[InstanceCounts]) -> dict[str, Counts]:
     return totals
 
 
-def may_report(principal: Principal | None, source: TrafficSource, service: ServiceName) -> bool:
-    """Return True if a principal may report a service's traffic as this source."""
+def may_report(
+    principal: Principal | None, reporter_kind: TrafficSource, service: ServiceName
+) -> bool:
+    """Return True if a principal may report a service's traffic as this kind of reporter."""
     # Like its load, only an instance itself may report the requests that it has served.
-    kind = wire.LOAD if source == "provider" else wire.TRAFFIC
+    kind = wire.LOAD if reporter_kind == "provider" else wire.TRAFFIC
     return may_request(effective_identity(principal), kind, service)
 
 
 def require_report(
-    principal: Principal | None, source: TrafficSource, service: ServiceName
+    principal: Principal | None, reporter_kind: TrafficSource, service: ServiceName
 ) -> None:
-    """Raise ``Denied`` unless ``may_report`` returns True."""
-    if not may_report(principal, source, service):
+    if not may_report(principal, reporter_kind, service):
         raise _denial(principal, service)
 
 

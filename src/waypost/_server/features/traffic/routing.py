@@ -19,8 +19,6 @@ _T = TypeVar("_T")
 
 
 class RoutingOperations:
-    """The operations on routing rules that all APIs share."""
-
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node

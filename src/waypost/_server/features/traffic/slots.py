@@ -1,26 +1,12 @@
-"""The sums of the traffic in one *slot*, which is a period of ten seconds.
-
-Both ends of a call may report it. The sums of the consumers' side and those of the providers are
-kept apart, and ``merged_by_version`` combines them so that each call counts once.
+"""The sums of the traffic in one slot, and the series that closed slots leave behind.
 
 A report's period may overlap several slots. Each slot then gets a *share* of its counts, which is a
-fraction between 0 and 1.
+fraction between 0 and 1. The two sides are kept apart until ``merged_by_version`` combines them.
 
-The history of a service's or a version's traffic, with one point for every ten seconds.
-
-Time is divided into *slots* of ``SLOT_S`` seconds. A slot is identified by its number, which is its
-start time divided by ``SLOT_S``.
-
-The clock by which a node stores its traffic.
-
-Find the traffic that only the providers of a service report.
-
-Both the consumer and the provider may report a call. The providers' *excess* is the part of their
-traffic that no consumer has reported. It is computed for a *window* of several slots of time,
-because the two sides never divide a call among the slots in quite the same way.
-
-The excess has two uses. ``unreported_errors`` lets the node notice a failing service whose callers
-do not report. ``count_excess`` feeds the node's metrics, in which each call must count only once.
+The providers' excess is computed for a whole window, because the two sides never divide a call
+among the slots in quite the same way. It has two uses. ``unreported_errors`` lets the node notice a
+failing service whose callers do not report. ``count_excess`` feeds the node's metrics, in which
+each call must count only once.
 """
 
 from array import array
@@ -64,25 +50,25 @@ class Series:
     A node has thousands of series, so the points are packed into one array of floats.
     """
 
-    __slots__ = ("_end", "_points", "last", "local_counters", "owner")
+    __slots__ = ("_end", "_points", "account", "last", "local_counters")
 
-    def __init__(self, owner: str, slot: int) -> None:
-        self.owner = owner
+    def __init__(self, account: str, slot: int) -> None:
+        self.account = account
         """The identity whose quota of series includes this one."""
         self.last = slot
         """The latest slot with a report, which may still be open."""
         self.local_counters: dict[TrafficSource, Sums] = {}
-        """Running totals of the attempts that this node's own clients have reported, by source."""
+        """Running totals of the attempts that this node's own clients have reported, by kind."""
         self._points = array("f")
         """The points of consecutive slots, oldest first, with ``_FIELDS`` numbers each."""
         self._end = 0
         """The slot that follows the last one in ``_points``."""
 
-    def counter(self, source: TrafficSource) -> Sums:
+    def counter(self, reporter_kind: TrafficSource) -> Sums:
         """Return an entry of ``local_counters``, and create it if it is missing."""
-        if source not in self.local_counters:
-            self.local_counters[source] = Sums(is_counter=True)
-        return self.local_counters[source]
+        if reporter_kind not in self.local_counters:
+            self.local_counters[reporter_kind] = Sums(is_counter=True)
+        return self.local_counters[reporter_kind]
 
     def append(self, slot: int, sums: Sums) -> None:
         """Add a slot's point after empty ones for any skipped slots, and keep the last hour."""
@@ -145,20 +131,16 @@ class TrafficClock:
 
 
 class Reporter(NamedTuple):
-    """The origin of a report."""
-
     identity: str
     consumer: str
     is_own: bool
     """Whether the client is connected to this node."""
-    source: TrafficSource = "python"
+    kind: TrafficSource = "python"
     machine: str = ""
     """The address from which the client has connected, or "" if it is unknown."""
 
 
 class ServiceSlot:
-    """The attempts on one service during one slot."""
-
     __slots__ = ("began_s", "called", "called_by_instance", "consumers", "is_partial",
                  "own_served", "served", "served_by_instance")  # fmt: skip
 
@@ -244,7 +226,7 @@ class OpenSlot:
                 if row is None:
                     slot.is_partial = True
                 else:
-                    row.add_counts(counts, reporter.source, share)
+                    row.add_counts(counts, reporter.kind, share)
 
     def add_served(
         self, slot: ServiceSlot, reporter: Reporter, by_version: dict[str, Counts], share: float
@@ -268,15 +250,17 @@ class OpenSlot:
     ) -> None:
         """Add a share of a report's rows to a service's sums by instance."""
         identity = reporter.identity
-        source = reporter.source
-        instances = slot.served_by_instance if source == "provider" else slot.called_by_instance
+        reporter_kind = reporter.kind
+        instances = (
+            slot.served_by_instance if reporter_kind == "provider" else slot.called_by_instance
+        )
         for row in rows:
             key = row.id, row.version
             sums = instances.get(key) or _create(self._detail_rows, instances, key, identity)
             if sums is None:
                 slot.is_partial = True
             else:
-                sums.add_counts(row.counts, source, share)
+                sums.add_counts(row.counts, reporter_kind, share)
 
 
 def _create(rows: SharedLimit, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
@@ -284,7 +268,7 @@ def _create(rows: SharedLimit, table: dict[_K, Sums], key: _K, identity: str) ->
     return table.setdefault(key, Sums()) if rows.take(identity) else None
 
 
-def total_by_version(tables: Iterable[dict[str, Sums]]) -> dict[str, Sums]:
+def _total_by_version(tables: Iterable[dict[str, Sums]]) -> dict[str, Sums]:
     """Add up the sums of each version over the tables of several slots."""
     parts = defaultdict[str, list[Sums]](list)
     for table in tables:
@@ -295,8 +279,8 @@ def total_by_version(tables: Iterable[dict[str, Sums]]) -> dict[str, Sums]:
 
 def merged_by_version(slots: list[ServiceSlot]) -> dict[str, Sums]:
     """Return the attempts that either side has reported in some slots, each counted once."""
-    called = total_by_version(slot.called for slot in slots)
-    served = total_by_version(slot.served for slot in slots)
+    called = _total_by_version(slot.called for slot in slots)
+    served = _total_by_version(slot.served for slot in slots)
     return {version: merge(called.get(version), served.get(version)) for version in called | served}
 
 
@@ -313,8 +297,8 @@ def unreported_errors(slots: Collection[ServiceSlot]) -> Unreported | None:
     if not any(sums.errors for slot in slots for sums in slot.served.values()):
         return None
 
-    called = total_by_version(slot.called for slot in slots)
-    served = total_by_version(slot.served for slot in slots)
+    called = _total_by_version(slot.called for slot in slots)
+    served = _total_by_version(slot.served for slot in slots)
     total = total_of(
         excess(called.get(version) or Sums(), sums) for version, sums in served.items()
     )
@@ -344,8 +328,8 @@ def _count_window_excess(versions: Mapping[str, Series], slots: list[ServiceSlot
 
     The nodes divide the excess in proportion to the attempts that their own providers reported.
     """
-    called = total_by_version(slot.called for slot in slots)
-    served_by_version = total_by_version(slot.served for slot in slots)
+    called = _total_by_version(slot.called for slot in slots)
+    served_by_version = _total_by_version(slot.served for slot in slots)
     for version, served in served_by_version.items():
         own = sum(slot.own_served.get(version, 0) for slot in slots)
         series = versions.get(version)

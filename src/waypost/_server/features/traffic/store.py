@@ -1,18 +1,14 @@
 """Store the traffic of the last hour, in bounded memory.
 
-Time is divided into numbered *slots* of ten seconds. A report is divided among the slots that its
-period overlaps. A slot is *closed* once all reports for it are due, and only closed slots are read.
-Rates therefore depend neither on the time at which a consumer reports, nor on the time at which
-they are read.
-
-Closing a slot appends a point to the ``Series`` of the service and of each version. The last
-``WINDOW_SLOTS`` closed slots form the *window*. They keep their detailed sums (see ``slots``), from
-which the current figures are computed.
+A report is divided among the slots that its period overlaps, and only closed slots are read. Rates
+therefore depend neither on the time at which a consumer reports, nor on the time at which they are
+read. Closing a slot appends a point to the ``Series`` of the service and of each version. The slots
+of the window keep their detailed sums, from which the current figures are computed.
 
 Each series also has *local counters*, which are running totals for the node's metrics. They count
 only the reports of this node's own clients, so that the metrics of all nodes can be added up. A
 consumer's report is counted when it arrives. A provider may report the same calls, so its report is
-counted later, and only as far as no consumer accounts for it (see ``provider_excess``).
+counted later, and only as far as no consumer accounts for it (see ``count_excess``).
 
 Alerts depend on these figures, so a new series or sum is refused if its reporter's tenant has used
 its share of the memory. The results are then marked as partial.
@@ -87,10 +83,9 @@ class StoredService:
     __slots__ = ("last_called", "last_expired_called", "outline", "outline_end", "recent",
                  "summary", "summary_end", "total", "versions")  # fmt: skip
 
-    def __init__(self, owner: str, slot_number: int) -> None:
-        self.total = Series(owner, slot_number)
+    def __init__(self, account: str, slot_number: int) -> None:
+        self.total = Series(account, slot_number)
         self.versions: dict[str, Series] = {}
-        """The series of each version."""
         self.recent: dict[int, ServiceSlot] = {}
         """The closed slots of the window, by number."""
         self.last_called = -SLOTS
@@ -114,8 +109,6 @@ class _Overlap(NamedTuple):
 
 
 class TrafficStore:
-    """The traffic of all services. Times are in seconds, on a clock that never jumps."""
-
     def __init__(self, now_s: float) -> None:
         self.services: dict[ServiceName, StoredService] = {}
         self.end = floor(now_s / SLOT_S)
@@ -150,7 +143,7 @@ class TrafficStore:
         if service is None:
             return
         totals = self._assign_to_series(service, reporter, by_version, last_number)
-        if reporter.source != "provider":
+        if reporter.kind != "provider":
             service.last_called = max(service.last_called, last_number)
 
         period_s = ended_s - began_s
@@ -196,7 +189,7 @@ class TrafficStore:
         if _OTHER_VERSIONS in totals:
             slot.is_partial = True
 
-        if reporter.source == "provider":
+        if reporter.kind == "provider":
             open_slot.add_served(slot, reporter, totals, share)
         else:
             open_slot.add_called(slot, reporter, totals, share)
@@ -216,7 +209,7 @@ class TrafficStore:
         Return ``by_version``, in which the versions that cannot get a series are merged under
         ``_OTHER_VERSIONS``.
         """
-        is_own_consumer = reporter.is_own and reporter.source != "provider"
+        is_own_consumer = reporter.is_own and reporter.kind != "provider"
         totals: dict[str, Counts] = {}
         for version, counts in by_version.items():
             series: Series | None
@@ -230,7 +223,7 @@ class TrafficStore:
 
             totals[version] = counts
             if is_own_consumer:
-                series.counter(reporter.source).add_counts(counts, reporter.source)
+                series.counter(reporter.kind).add_counts(counts, reporter.kind)
         return totals
 
     def add_unrouted(
@@ -264,7 +257,7 @@ class TrafficStore:
         return service
 
     def _ensure_version(
-        self, service: StoredService, version: str, owner: str, slot_number: int
+        self, service: StoredService, version: str, account: str, slot_number: int
     ) -> Series | None:
         """Find or create a version's series, and mark it as active. Return None without room."""
         versions = service.versions
@@ -273,10 +266,10 @@ class TrafficStore:
                 oldest = min(versions, key=lambda name: versions[name].last)
                 if not self._is_idle(versions[oldest]):
                     return None
-                owner = versions.pop(oldest).owner  # The new series takes over its quota.
-            elif not self._take_series(owner):
+                account = versions.pop(oldest).account  # The new series takes over its quota.
+            elif not self._take_series(account):
                 return None
-            versions[version] = Series(owner, slot_number)
+            versions[version] = Series(account, slot_number)
 
         series = versions[version]
         series.last = max(series.last, slot_number)
@@ -319,9 +312,9 @@ class TrafficStore:
         self.unreported = unreported
 
     def _has_expired(self, series: Series) -> bool:
-        """Return True after an idle hour, or after an idle window if the owner lacks room."""
+        """Return True after an idle hour, or after an idle window if the account lacks room."""
         quota = self._series_quota
-        is_crowded = quota.room(series.owner) < _CROWDED_BELOW * quota.held(series.owner)
+        is_crowded = quota.room(series.account) < _CROWDED_BELOW * quota.held(series.account)
         return series.last < self.end - (WINDOW_SLOTS if is_crowded else SLOTS)
 
     def _expire(self, name: ServiceName, service: StoredService) -> None:
@@ -332,10 +325,10 @@ class TrafficStore:
         for version, series in list(service.versions.items()):
             if self._has_expired(series):
                 del service.versions[version]
-                self._series_quota.add(series.owner, -1)
+                self._series_quota.add(series.account, -1)
         if not service.versions and self._has_expired(service.total):
             del self.services[name]
-            self._series_quota.add(service.total.owner, -1)
+            self._series_quota.add(service.total.account, -1)
 
     def window(self, name: ServiceName) -> Window | None:
         """Return the slots behind a service's current figures, or None if there is no traffic."""
@@ -413,11 +406,11 @@ class TrafficStore:
         )
 
     def own_counts(self) -> Iterator[tuple[ServiceName, str, TrafficSource, Sums]]:
-        """Yield the local counters by service, version and source."""
+        """Yield the local counters by service, version and kind of reporter."""
         for name, service in list(self.services.items()):
             for version, series in [(NO_VERSION, service.total), *service.versions.items()]:
-                for source, sums in list(series.local_counters.items()):
-                    yield name, version, source, sums
+                for reporter_kind, sums in list(series.local_counters.items()):
+                    yield name, version, reporter_kind, sums
 
 
 def _outline_of(slots: list[ServiceSlot]) -> Outline | None:

@@ -1,19 +1,12 @@
-"""Sums of reported call attempts, which can be split between time slots and scaled.
+"""Sums of reported attempts, which can be scaled, and merged so that each call counts once.
 
-An attempt is *overdue* once it has waited ``OVERDUE_S`` for a response. It counts as a request only
-when it ends. Latencies are kept in a histogram, whose buckets grow exponentially.
-
-A call may be reported by both its consumer and its provider. ``merging`` counts such a call once.
-
-Combine the consumers' and the providers' reports, so that each call counts once.
-
-A call may be reported twice: by the consumer that makes it, and by the provider that serves it.
-Reports carry no request ids, so the two sides can only be compared by their sums. The result is the
-consumers' sums, plus the *excess*: whatever the providers have reported beyond those sums.
+Reports carry no request ids, so the two sides can only be compared by their sums. The result of
+``merge`` is the consumers' sums, plus the *excess*: whatever the providers have reported beyond
+those sums.
 
 For example, the consumers report 80 requests and 2 errors, and the providers 100 requests and 5
-errors. The excess is 20 requests and 3 errors, and the result is 100 requests and 5 errors. The 20
-requests are *unaccounted*, because they come from consumers that do not report.
+errors. The excess is 20 unaccounted requests and 3 errors, and the result is 100 requests and 5
+errors.
 """
 
 from array import array
@@ -45,9 +38,9 @@ _FAILURES: Final = FAILURES | {NO_INSTANCE}
 _ALWAYS_LISTED: Final = (CANCELED, CONNECT, NO_INSTANCE)
 """The statuses that get an entry even in a full sum, because other figures depend on them."""
 _BITS: Final[dict[TrafficSource, int]] = {
-    source: 1 << at for at, source in enumerate(get_args(TrafficSource))
+    reporter_kind: 1 << at for at, reporter_kind in enumerate(get_args(TrafficSource))
 }
-"""One bit for each source of reports, so that a set of sources fits in an integer."""
+"""One bit for each kind of reporter, so that a set of kinds fits in an integer."""
 _EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
 """An empty histogram with single ("f") and with double ("d") precision, for copying."""
 
@@ -55,8 +48,18 @@ _EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
 class Sums:
     """The equivalent of ``Counts`` with fractional numbers. It takes 0.6 to 1.3 KB."""
 
-    __slots__ = ("client_errors", "errors", "latency", "overdue", "provider_requests", "redirects",
-                 "requests", "source_bits", "statuses", "unaccounted")  # fmt: skip
+    __slots__ = (
+        "client_errors",
+        "errors",
+        "latency",
+        "overdue",
+        "provider_requests",
+        "redirects",
+        "reporter_bits",
+        "requests",
+        "statuses",
+        "unaccounted",
+    )  # fmt: skip
 
     def __init__(self, *, is_counter: bool = False) -> None:
         """A counter grows forever, so its histogram needs double precision."""
@@ -66,19 +69,19 @@ class Sums:
         self.overdue = 0.0
         self.redirects = 0.0
         self.provider_requests = 0.0
-        """The number of requests that providers have reported. ``merging`` sets it."""
+        """The number of requests that providers have reported. ``merge`` sets it."""
         self.unaccounted = 0.0
         """The number of those requests that no consumer has reported."""
         self.latency = _EMPTY["d" if is_counter else "f"][:]
         self.statuses: dict[str, float] = {}
-        self.source_bits = 0
-        """The sources that have reported, as a combination of ``_BITS``."""
+        self.reporter_bits = 0
+        """The kinds of reporters behind the sums, as a combination of ``_BITS``."""
 
-    def add_counts(self, counts: Counts, source: TrafficSource, share: float = 1) -> None:
+    def add_counts(self, counts: Counts, reporter_kind: TrafficSource, share: float = 1) -> None:
         """Add a share of a report's attempts."""
         self.requests += counts.requests * share
         self.overdue += counts.overdue * share
-        self.source_bits |= _BITS[source]
+        self.reporter_bits |= _BITS[reporter_kind]
 
         latency = self.latency
         for bucket, count in counts.latency.items():
@@ -107,7 +110,7 @@ class Sums:
         self.redirects += other.redirects * factor
         self.provider_requests += other.provider_requests * factor
         self.unaccounted += other.unaccounted * factor
-        self.source_bits |= other.source_bits
+        self.reporter_bits |= other.reporter_bits
         self.add_statuses(other.statuses, factor)
 
     def add_statuses(self, added: Mapping[str, float], factor: float) -> None:
@@ -129,25 +132,23 @@ class Sums:
         return copy
 
     def latency_only(self, share: float) -> "Sums":
-        """Return sums with the same sources and a share of the histogram, but without counts."""
+        """Return sums with the same reporters and a share of the histogram, but without counts."""
         copy = Sums()
-        copy.source_bits = self.source_bits
+        copy.reporter_bits = self.reporter_bits
         copy.latency = array("f", [count * share for count in self.latency])
         return copy
 
-    def has_source(self, source: TrafficSource) -> bool:
-        """Return True if a kind of program has reported some of the attempts."""
-        return bool(self.source_bits & _BITS[source])
+    def has_reporter(self, reporter_kind: TrafficSource) -> bool:
+        return bool(self.reporter_bits & _BITS[reporter_kind])
 
     @property
-    def sources(self) -> list[TrafficSource]:
-        """The kinds of programs that have reported the attempts."""
-        return [source for source, bit in _BITS.items() if self.source_bits & bit]
+    def reporter_kinds(self) -> list[TrafficSource]:
+        return [reporter_kind for reporter_kind, bit in _BITS.items() if self.reporter_bits & bit]
 
     @property
     def hides_calls(self) -> bool:
         """Whether the attempts are TCP connections, whose calls and latencies nobody has seen."""
-        return self.source_bits == _BITS["tcp"]
+        return self.reporter_bits == _BITS["tcp"]
 
     @property
     def has_error_rate(self) -> bool:
@@ -164,7 +165,7 @@ class Sums:
     def by_status(self) -> dict[str, float]:
         """Return the errors and then the client errors by status, the most frequent first."""
         statuses = self.statuses.copy()
-        labeled = sum(statuses_of_kind(statuses, are_failures=True).values())
+        labeled = sum(_statuses_of_kind(statuses, are_failures=True).values())
         unlabeled = self.errors - labeled
         if unlabeled > 1e-6:  # Anything less is a rounding error.
             statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + unlabeled
@@ -192,7 +193,6 @@ class Sums:
         return None if bucket is None or self.hides_calls else rounded(upper_bound_s(bucket) * 1000)
 
     def figures(self, seconds: float) -> TrafficFigures:
-        """Return the figures for a period of the given length."""
         requests = round(self.requests)
         errors = round(self.errors)
         overdue = round(self.overdue)
@@ -211,7 +211,7 @@ class Sums:
             errors=errors,
             overdue=overdue,
             statuses=statuses,
-            sources=self.sources,
+            sources=self.reporter_kinds,
             unaccounted=self.unaccounted_share,
             error_level=level_of(errors, requests),
             hang_level=level_of(overdue, requests + overdue) if has_hangs else None,
@@ -234,7 +234,7 @@ def total_of(parts: Iterable[Sums]) -> Sums:
     return total
 
 
-def statuses_of_kind(statuses: dict[str, float], *, are_failures: bool) -> dict[str, float]:
+def _statuses_of_kind(statuses: dict[str, float], *, are_failures: bool) -> dict[str, float]:
     """Return the positive counts of either the failures or the client errors."""
     return {
         status: count
@@ -259,7 +259,7 @@ def merge(consumers: Sums | None, providers: Sums | None) -> Sums:
     total = total_of((consumers, provider_excess))
 
     # gRPC's load reports have no statuses, so they count client errors as errors.
-    if consumers.has_source("grpc"):
+    if consumers.has_reporter("grpc"):
         mistaken = _mistaken_errors(consumers, providers, provider_excess)
         if mistaken > 0:
             total.errors -= mistaken
@@ -342,8 +342,8 @@ def _add_excess_statuses(result: Sums, differences: dict[str, float]) -> None:
     The two sides may label one error differently, such as "500" and "exception". The differences
     then add up to more than the errors in the excess, so they are scaled down to that number.
     """
-    failures = statuses_of_kind(differences, are_failures=True)
-    client_errors = statuses_of_kind(differences, are_failures=False)
+    failures = _statuses_of_kind(differences, are_failures=True)
+    client_errors = _statuses_of_kind(differences, are_failures=False)
     for total, statuses in (result.errors, failures), (result.client_errors, client_errors):
         if total and statuses:
             result.add_statuses(statuses, min(1, total / sum(statuses.values())))

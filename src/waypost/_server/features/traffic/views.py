@@ -1,12 +1,4 @@
-"""Build the responses and the Prometheus metrics that show the stored traffic.
-
-The store divides time into *slots*, and current figures come from a ``Window`` of the latest slots.
-A call can be reported by its consumer (the ``called`` sums) and by the instance that provides the
-service (the ``served`` sums). ``merge`` combines the two so that each call counts once. Requests
-that only the provider has reported are *unaccounted*.
-
-Loops use ``cooperatively``, which lets other tasks run during a long iteration.
-"""
+"""Build the responses and the Prometheus metrics that show the stored traffic."""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
@@ -61,7 +53,6 @@ class _InstanceSums(NamedTuple):
 
 
 async def traffic_list(traffic: Traffic, shows: Callable[[str], bool]) -> TrafficList:
-    """Return the current traffic of the services that ``shows`` accepts."""
     store = traffic.store
     services = dict[ServiceName, TrafficSummary]()
     async for name in cooperatively(await sorted_cooperatively(list(store.services))):
@@ -89,7 +80,7 @@ async def service_traffic(
     summary = store.summary(name)
     window = store.window(name) or Window(slots=[], seconds=1.0)
 
-    stored_total = service.total if service else Series(owner="", slot=end)
+    stored_total = service.total if service else Series(account="", slot=end)
     history = stored_total.read(end - SLOTS, end)
     version_histories = await _histories(service.versions if service else {}, end)
 
@@ -226,7 +217,6 @@ def _scale(
 
 
 async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> list[ConsumerTraffic]:
-    """Return the traffic of each consumer of a service."""
     parts = (
         (shown_as(consumer), sums)
         for slot in window.slots
@@ -263,7 +253,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
     unlisted = 0
     store = traffic.store
 
-    async for name, version, source, sums in cooperatively(store.own_counts()):
+    async for name, version, reporter_kind, sums in cooperatively(store.own_counts()):
         if not shows(name):
             continue
         if len(samples["requests"]) == EXPORTED_MAX:
@@ -271,7 +261,7 @@ async def traffic_metrics(traffic: Traffic, shows: Callable[[str], bool]) -> lis
             continue
 
         version_label = _NO_INSTANCE_LABEL if version == NO_VERSION else version
-        labels = {"service": name, "version": version_label, "source": source}
+        labels = {"service": name, "version": version_label, "source": reporter_kind}
         samples["requests"].append((labels, sums.requests))
         samples["errors"].append((labels, sums.errors))
         samples["client_errors"].append((labels, sums.client_errors))

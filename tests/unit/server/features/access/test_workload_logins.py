@@ -318,7 +318,7 @@ async def test_missing_keys_are_a_problem_before_any_login(node: Server, rule: T
     assert "No such file" in (await administer(node, "trust", rule=rule)).keys_failure
     assert login_problems(node) == ["error"]
     # Other nodes start without an issuer.
-    node.features.workload_logins.issuers._issuers._issuers.clear()
+    node.features.workload_logins.issuers._issuers.clear()
     await wait_until(lambda: login_problems(node) == ["error"], "the missing keys are reported")
 
     await asyncio.to_thread(file.write_text, jwks(KEY))
@@ -546,7 +546,7 @@ async def test_client_uses_its_caches_until_it_can_log_in_again(
         elif fault == "no keys":
             file.write_text(signed())
             keys.unlink()
-            node.features.workload_logins.issuers._issuers._issuers.clear()
+            node.features.workload_logins.issuers._issuers.clear()
         channel = core_of(registry).channel
         expire_tokens(node, rule)
         await wait_until(lambda: isinstance(channel.refusal, TokenExpired), "the login has expired")
@@ -557,7 +557,7 @@ async def test_client_uses_its_caches_until_it_can_log_in_again(
 
         file.write_text(signed())
         keys.write_text(jwks(KEY))
-        node.features.workload_logins.issuers._issuers._issuers.clear()
+        node.features.workload_logins.issuers._issuers.clear()
         await wait_until(lambda: channel.connection, "the client has logged in again")
 
 

@@ -60,8 +60,9 @@ class TwoMembers:
         self.node = node
         self.local = Network()
         self.remote = Network()
-        self.runner = CheckRunner(node, self, cast("Any", self.local))
-        self.other = PeerProbes(node, self, cast("Any", self.remote), files=1_024)
+        self.runner = CheckRunner(node, cast("Any", self.local))
+        self.runner.attach(self)
+        self.other = PeerProbes(node, cast("Any", self.remote), files=1_024)
         self.is_cut_off = False
         self.are_possible = True
 
@@ -76,8 +77,8 @@ class TwoMembers:
         return await self.other._serve(body)
 
     def add_member(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(self.runner._prober._peer_probes, "_node", self)
-        monkeypatch.setattr(runner_module, "owner_of", lambda *_: self.node.name)
+        monkeypatch.setattr(self.runner._prober.peer_probes, "_node", self)
+        monkeypatch.setattr(runner_module, "member_for", lambda *_: self.node.name)
         monkeypatch.setattr(self.runner._members, "_find_living", lambda: (self.node.name, "other"))
         self.runner._members.refresh()
 
@@ -206,5 +207,5 @@ async def test_member_probes_only_checks_in_its_own_catalog(
 ) -> None:
     members.add_member(monkeypatch)
     other = Check("tcp", kind="tcp", target="192.0.2.2:22", interval_ms=1_000)
-    assert await members.runner._prober._peer_probes.request("other", KEY, other) is None
+    assert await members.runner._prober.peer_probes.request("other", KEY, other) is None
     assert not members.remote.probe_count

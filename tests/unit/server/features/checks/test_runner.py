@@ -80,7 +80,8 @@ class RunnerHarness:
         self.node = node
         self.registry = NodeRegistry(node)
         self.dialer = Dialer()
-        self.runner = CheckRunner(node, NoPeers(), probe.Probes(self.dialer), slots=(20, 4))
+        self.runner = CheckRunner(node, probe.Probes(self.dialer), slots=(20, 4))
+        self.runner.attach(NoPeers())
         self.runner._random.seed(0)
         self.checks = CheckOperations(self.registry, self.runner, self.dialer.policy)
         self._targets: list[Target] = []

@@ -39,7 +39,8 @@ class Machines:
         self.node = node
         self.registry = NodeRegistry(node)
         dialer = Dialer()
-        self.runner = CheckRunner(node, NoPeers(), Probes(dialer))
+        self.runner = CheckRunner(node, Probes(dialer))
+        self.runner.attach(NoPeers())
         self.checks = CheckOperations(self.registry, self.runner, dialer.policy)
         self.agents = AgentOperations(self.registry, self.checks)
         self.addresses: dict[str, str] = {}
@@ -194,7 +195,7 @@ async def test_refusal_behind_a_silent_agent_counts_unless_a_firewall_explains_i
         async def port_state(self, host: str, port: int, seen_as: str, account: str) -> PortState:
             return self.state
 
-    ExpiredPorts(machines.registry, port := Port(Dialer()))
+    ExpiredPorts(machines.registry, port := Port(Dialer())).attach()
     await machines.add("m1")
     await machines.registry.register(Instance("web", "m1", "m1.invalid", 80, node="m1"), ttl_ms=0)
     await machines.cut("m1", seconds=10)
@@ -271,7 +272,8 @@ async def test_silence_survives_a_restart_from_a_snapshot(machines: Machines) ->
 
     await machines.runner.stop()
     machines.node.restored(load(dump(machines.node.catalog)))
-    machines.runner = CheckRunner(machines.node, NoPeers(), Probes(Dialer()))
+    machines.runner = CheckRunner(machines.node, Probes(Dialer()))
+    machines.runner.attach(NoPeers())
     machines.runner.start()
     await machines.run(20)
 

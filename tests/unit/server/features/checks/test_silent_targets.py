@@ -95,7 +95,8 @@ class Targets:
 @pytest.fixture
 async def targets(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Targets]:
     node = await open_node(NodeConfig(), on_fatal=lambda error: None)
-    targets, runner = Targets(node), CheckRunner(node, NoPeers(), probe.Probes(Dialer()))
+    targets, runner = Targets(node), CheckRunner(node, probe.Probes(Dialer()))
+    runner.attach(NoPeers())
     monkeypatch.setattr(probe, "_exchange", targets.exchange)
     monkeypatch.setattr("waypost._server.features.checks.runner.SCAN_SHARE", 0)
     runner._random.seed(0)

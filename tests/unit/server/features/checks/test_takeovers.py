@@ -41,7 +41,9 @@ class Port:
         self.guard = self._new_guard()
 
     def _new_guard(self) -> TakeoverGuard:
-        return TakeoverGuard(self.registry, AllowedAddresses(own_host="192.0.2.100"))
+        guard = TakeoverGuard(self.registry, AllowedAddresses(own_host="192.0.2.100"))
+        guard.attach()
+        return guard
 
     def forget(self) -> None:
         """Lose everything that is not in the catalog, as a restart does."""
@@ -93,7 +95,8 @@ class Port:
 @pytest.fixture
 async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
     node = await open_node(NodeConfig(), on_fatal=lambda error: None)
-    port, runner = Port(node), CheckRunner(node, NoPeers(), probe.Probes(Dialer()))
+    port, runner = Port(node), CheckRunner(node, probe.Probes(Dialer()))
+    runner.attach(NoPeers())
     monkeypatch.setattr(probe, "_exchange", port.exchange)
     monkeypatch.setattr("waypost._server.features.checks.runner.SCAN_SHARE", 0)
     runner._random.seed(0)

@@ -17,7 +17,7 @@ ONLY_REDIRECTS = Version(redirects=1, slower=0.05)
 def silent(plan: RolloutPlan) -> Run:
     """Return a rollout of a service whose last call was an hour ago."""
     run = Run(GOOD, consumers=(), plan=plan)
-    run.progress.timers.called_at_ms = -3_600_000
+    run.progress.called_at_ms = -3_600_000
     return run
 
 

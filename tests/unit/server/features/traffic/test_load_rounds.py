@@ -15,7 +15,8 @@ pytestmark = pytest.mark.slow
 async def test_rounds_slow_down_and_equal_weights_are_not_sent() -> None:
     peers, reported, relayed = Mock(), [], []
     peers.channel().broadcast = lambda body: relayed.extend(msgspec.msgpack.decode(body))
-    rounds = LoadRounds(peers, lambda: Mock(find=lambda *_: None))
+    rounds = LoadRounds(lambda: Mock(find=lambda *_: None))
+    rounds.attach(peers)
     rounds.listen("orders", reported.append)
     for number in range(2 * FRAMES_PER_S + 1):
         rounds.report(LoadReport("orders", str(number), 1, 0, 0.1))

@@ -42,9 +42,9 @@ class TrafficHarness:
             lambda: cast("Any", self),
             lambda: round(self.now_s * 1e9),
             lambda: round((EPOCH_S + self.now_s) * 1000),
-            Mock(),
             lambda: self.is_cut_off,
         )
+        self.traffic.attach(Mock())
 
     def service(self, name: str) -> dict[str, Record] | None:
         instances = (Instance(name, f"i-{v}", "127.1.0.1", 1, version=v) for v in self.versions)

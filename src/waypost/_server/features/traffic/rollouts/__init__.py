@@ -1,19 +1,30 @@
-"""Rollouts, which judge a canary. ``catalog/routing/rollouts.py`` decides which version is one.
+"""Judge a canary, and move its rollout through the steps. The catalog decides what is a canary.
 
-``operations`` handles an operator's requests, and ``controller`` connects the other modules to a
-node. ``external_checks`` and ``notifications`` call the webhooks. The rest performs no I/O:
+The way from a traffic report to a verdict:
 
-- ``progress`` collects the observations of a canary, with ``timers``, ``canary_share`` and
-  ``restart_comparison``. ``waiting`` finds what delays its step.
-- ``decisions`` decides on the next step and on the verdict, which ``verdicts`` describes.
-- ``fleet`` follows the instances, and ``samples`` labels their calls.
-- ``witnesses`` combines the reports of the callers and the providers, using ``strengths``.
-  ``testimonies`` judges their plain counts of errors.
-- ``comparison`` groups one reporter's calls into ``rounds``, which ``outcomes`` and ``latency``
-  test for the faults in ``signals``. The statistics are in ``evidence``, ``joint_evidence`` and
-  ``cold_start``.
-- ``failures`` finds a broken version in too few calls for those statistics.
+1. ``controller`` keeps a ``Progress`` for each canary, and passes it the reports.
+2. ``progress`` keeps the time, the restarts and the calls, which ``samples`` labels.
+3. ``witnesses`` has one ``Comparison`` of the two versions for each reporter. ``comparison`` counts
+   the bad calls, and ``evidence`` has the statistics that weigh them.
+4. About once a second, ``decide`` in ``decisions`` returns the next routing rule: a further step,
+   an acceptance, or a rollback. ``holds`` has the times, and ``explanations`` the words.
+5. ``controller`` writes that rule to the log, and the consumers follow it.
 
 Every node collects evidence in memory, but only the coordinator writes a decision. That write and
-an operator's are both conditional on the rule's revision, so neither can undo the other.
+an operator's (``operations``) are both conditional on the rule's revision, so neither can undo the
+other.
+
+Terms:
+
+- Each *step* of a plan limits the canary's share of the calls, and lasts at least for its *hold*.
+- The *fleet* is the service's instances at one time.
+- A rollout's *callers* are the tenants that had called the service before its canary began.
+- A *witness* is a tenant whose reports count as evidence, or all providers together. By default,
+  the callers are witnesses. If the plan names witnesses, no other consumer is one.
+- A *signal* is one kind of fault, such as errors or hangs, and a *bad call* is one that has it.
+- The *strength* of the evidence for a signal has three levels. A *suspicion* makes the steps last
+  longer. A *doubt* extends the canary until a proof is possible. Both keep it from being labeled
+  "passed". A *proof* fails it.
+- An instance is *cold* until it has served enough calls to fill its caches and compile its code.
+- Clients report their calls every few seconds. These *report intervals* are numbered.
 """

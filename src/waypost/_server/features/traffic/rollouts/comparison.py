@@ -1,19 +1,8 @@
 """Compare the new version with the old one in the reports of one identity, or of all providers.
 
-Consumers have different workloads, so each has its own comparison. It keeps separate ``Evidence``
-for each *signal*, which is one kind of fault, such as errors or hangs. This module groups the calls
-into rounds. ``outcomes`` then tests how they have ended, and ``latency`` how long they have taken.
-
-One *round* of a rollout's comparison: the calls to both versions since the previous round.
-
-A new version may *repair* calls that the old one fails, refuses or redirects. It may then answer
-them slowly or with a client error, without being worse. If the old version fails 30% of its calls
-at once and the new one fails none, then 30% of the new version's calls may well be slower. The
-tests therefore allow the new version that many more bad calls.
-
-Test whether more calls to a new version fail, are refused or hang than calls to the old one.
-
-Each test counts one kind of bad call in a ``Round``, and passes three numbers to ``Evidence.add``:
+Consumers have different workloads, so each has its own ``Comparison``. It groups the calls into
+*rounds*. For each signal, a test counts the bad calls of a round, and passes three numbers to
+``Evidence.add``:
 
 1. The new version's bad calls.
 2. The old version's bad calls, plus an *allowance*, which is a share of all its calls. Without it,
@@ -21,19 +10,16 @@ Each test counts one kind of bad call in a ``Round``, and passes three numbers t
 3. The *odds*, which are the tolerated ratio of the first two numbers. If the new version gets one
    call for every ten to the old one, and may be 1.25 times worse, the odds are 0.125.
 
-Compare the latency of a new version with that of the old one, in the calls of one reporter.
-
-Three things can make a good version look slow, and the comparison allows for each of them:
+Three things can make a good version look bad, and the tests allow for each of them:
 
 - Latency depends on the zones at both ends of a call, so it is compared for each *path*, which is
   the pair of those zones.
-- A *cold* instance, which has served few calls, may be slower than a *warm* one. Its calls have
-  their own test, in ``cold_start``.
-- A call that the old version quickly fails or redirects may be slow on a version that *repairs*
-  it by serving it properly.
+- A cold instance may be slower than a warm one. Its calls have their own test, ``ColdCalls``.
+- A new version may *repair* calls that the old one fails, refuses or redirects, and then answer
+  them slowly or with a client error. If the old version fails 30% of its calls at once and the new
+  one fails none, then 30% of the new version's calls may well be slower.
 
-Latencies are histogram buckets, in which a higher number is slower. A call is *timed* if it is in
-the histogram, which failed calls are not.
+A call is *timed* if it is in the latency histogram, which failed calls are not.
 """
 
 from collections.abc import Iterable, Mapping
@@ -68,7 +54,7 @@ NO_ROUTE_RATE_MIN: Final = 0.002
 NO_ROUTE_STATUSES: Final = ("404", "405", "410", "UNIMPLEMENTED")
 """The client errors with which servers respond to a path or a method that they lack."""
 _OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
-"""The latency bucket of the time after which a call without a response is *overdue*."""
+"""The latency bucket of the time after which a call without a response is overdue."""
 _QUICK_BUCKET: Final = bucket_of(OVERDUE_S * 10**9 // 2)
 """The highest usual latency at which an overdue call is a fault, and not merely a slow call."""
 
@@ -81,18 +67,17 @@ _PATHS_MAX: Final = 16
 _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
 _SKEW_MAX: Final = 1.25
-"""The highest ``Round.skew`` at which the two versions are assumed to serve similar calls."""
+"""The highest ``_Round.skew`` at which the two versions are assumed to serve similar calls."""
 DEFAULT_MAX_SLOWDOWN: Final = 1.25
-"""The default of a plan's ``max_slowdown``, which the limits in ``cold_start`` already include."""
+"""The default of a plan's ``max_slowdown``, which the limits for cold calls already include."""
 _OTHER_PATHS: Final = "\0", "\0"
 """The path of the new version's calls beyond ``_PATHS_MAX``. It never has old calls."""
 
 
-class Round(NamedTuple):
+class _Round(NamedTuple):
     """The calls of one reporter that are compared together. The old version has at least one."""
 
     interval: int
-    """The number of the current report interval."""
     new: Counts
     old: Counts
     all_new: Counts
@@ -118,7 +103,7 @@ class Round(NamedTuple):
         return self._old_excess(new_unserved, old_unserved) + self._repaired_redirects()
 
     def _repaired_redirects(self) -> float:
-        if not mostly_redirects(self.all_old):
+        if not _mostly_redirects(self.all_old):
             return 0.0
         return self._old_excess(self.new.redirects, self.old.redirects)
 
@@ -129,7 +114,7 @@ class Round(NamedTuple):
         return max(0.0, _REPAIR_MARGIN * (old_share - new_share))
 
 
-def mostly_redirects(counts: Counts) -> bool:
+def _mostly_redirects(counts: Counts) -> bool:
     """Return True if a version redirects most of its calls, which suggests that it is broken.
 
     Fewer redirects are normal, because a version may move a page, or redirect after a form.
@@ -137,12 +122,12 @@ def mostly_redirects(counts: Counts) -> bool:
     return counts.redirects > counts.requests / 2
 
 
-def count_above(counts: Counts, bucket: int) -> int:
+def _count_above(counts: Counts, bucket: int) -> int:
     """Return the number of calls that were slower than a latency bucket."""
     return sum(count for other, count in counts.latency.items() if other > bucket)
 
 
-class OutcomeComparison:
+class _OutcomeComparison:
     """Turns the outcomes of one reporter's calls into evidence."""
 
     def __init__(
@@ -153,7 +138,7 @@ class OutcomeComparison:
         self._evidence = evidence
         self._old_is_worse = old_is_worse
 
-    def compare(self, calls: Round) -> None:
+    def compare(self, calls: _Round) -> None:
         """Run all tests on the calls of one round."""
         odds = ERROR_FACTOR * calls.skew * calls.new.requests / calls.old.requests
         self._test_errors(calls, odds)
@@ -163,25 +148,25 @@ class OutcomeComparison:
         self._test_errors_in_reverse(calls)
         self._test_hangs(calls)
 
-    def _test_errors(self, calls: Round, odds: float) -> None:
+    def _test_errors(self, calls: _Round, odds: float) -> None:
         allowance = self._error_allowance * calls.old.requests
         self._evidence["errors"].add(calls.new.errors, calls.old.errors + allowance, odds)
 
-    def _test_missing_routes(self, calls: Round, odds: float) -> None:
+    def _test_missing_routes(self, calls: _Round, odds: float) -> None:
         old_bad = _count_no_route(calls.old) + self._refusal_allowance(calls, NO_ROUTE_RATE_MIN)
         self._evidence["no_route"].add(_count_no_route(calls.new), old_bad, odds)
 
-    def _test_client_errors(self, calls: Round, odds: float) -> None:
+    def _test_client_errors(self, calls: _Round, odds: float) -> None:
         old_bad = calls.old.client_errors + self._refusal_allowance(calls, CLIENT_ERROR_RATE_MIN)
         self._evidence["client_errors"].add(calls.new.client_errors, old_bad, odds)
 
-    def _test_redirects(self, calls: Round, odds: float) -> None:
+    def _test_redirects(self, calls: _Round, odds: float) -> None:
         """Count redirects like client errors, but only if most new calls are redirected."""
-        new_bad = calls.new.redirects if mostly_redirects(calls.all_new) else 0
+        new_bad = calls.new.redirects if _mostly_redirects(calls.all_new) else 0
         old_bad = calls.old.redirects + self._refusal_allowance(calls, CLIENT_ERROR_RATE_MIN)
         self._evidence["redirects"].add(new_bad, old_bad, odds)
 
-    def _refusal_allowance(self, calls: Round, rate_min: float) -> float:
+    def _refusal_allowance(self, calls: _Round, rate_min: float) -> float:
         """Return the allowance for a kind of client error, as a number of calls.
 
         It includes the calls that only the old version fails or redirects, because the right
@@ -190,14 +175,14 @@ class OutcomeComparison:
         rate = max(self._error_allowance, rate_min) + calls.share_repaired_from_errors()
         return rate * calls.old.requests
 
-    def _test_errors_in_reverse(self, calls: Round) -> None:
+    def _test_errors_in_reverse(self, calls: _Round) -> None:
         """Test whether the old version fails more often than the new one."""
         if calls.new.requests:
             odds = ERROR_FACTOR * calls.old.requests / calls.new.requests
             allowance = self._error_allowance * calls.new.requests
             self._old_is_worse.add(calls.old.errors, calls.new.errors + allowance, odds)
 
-    def _test_hangs(self, calls: Round) -> None:
+    def _test_hangs(self, calls: _Round) -> None:
         """Compare the overdue calls, unless the old version's calls usually take almost as long."""
         usual_p90 = calls.all_old.quantile_bucket(0.9) or 0
         if usual_p90 > _QUICK_BUCKET:
@@ -220,7 +205,7 @@ def _count_ended_or_overdue(counts: Counts) -> int:
     A long attempt is reported twice: in ``overdue`` when it becomes overdue, and in ``requests``
     when it ends. The second report is left out here.
     """
-    return counts.requests - count_above(counts, _OVERDUE_BUCKET) + counts.overdue
+    return counts.requests - _count_above(counts, _OVERDUE_BUCKET) + counts.overdue
 
 
 class _Percentile(NamedTuple):
@@ -230,7 +215,6 @@ class _Percentile(NamedTuple):
     factor: float
     """The slowdown that is allowed in addition to the plan's."""
     slower_s_min: float
-    """The smallest increase of the percentile that matters."""
 
 
 _PERCENTILES: Final = (
@@ -272,7 +256,7 @@ class _Baseline(NamedTuple):
         return 0 if self.is_same_path else DISTANCE_S
 
 
-class LatencyComparison:
+class _LatencyComparison:
     """Collects calls by path with ``add``, and turns them into evidence with ``compare``."""
 
     def __init__(self, plan: RolloutPlan, evidence: Mapping[Signal, Evidence]) -> None:
@@ -307,7 +291,7 @@ class LatencyComparison:
         else:
             calls.pending_cold.add(sample.counts)
 
-    def compare(self, current: Round) -> None:
+    def compare(self, current: _Round) -> None:
         """Compare the calls that were added since the previous round."""
         if not any(calls.pending_cold.requests for calls in self._paths.values()):
             self.cold_calls = ColdCalls()
@@ -321,7 +305,7 @@ class LatencyComparison:
                 calls.pending_cold = Counts()
 
     def _compare_path(
-        self, warm: Counts, cold: Counts, baseline: _Baseline, current: Round
+        self, warm: Counts, cold: Counts, baseline: _Baseline, current: _Round
     ) -> None:
         self.warm_count += _timed(warm)
         if baseline.is_same_path:
@@ -337,7 +321,7 @@ class LatencyComparison:
             reference = self._cold_reference_bucket(baseline)
             self.cold_calls.add(cold.latency, reference, _timed(baseline.recent), current.interval)
 
-    def _compare_warm(self, warm: Counts, baseline: _Baseline, current: Round) -> None:
+    def _compare_warm(self, warm: Counts, baseline: _Baseline, current: _Round) -> None:
         """Test each percentile by counting the slow calls of both versions.
 
         An old call is slow above the old version's percentile, and a new call above that percentile
@@ -352,10 +336,10 @@ class LatencyComparison:
         for percentile in _PERCENTILES:
             old_bucket = baseline.usual.quantile_bucket(1 - percentile.slow_share) or 0
             limit_bucket = self._limit_bucket(old_bucket, percentile, baseline.distance_s)
-            slow_new = count_above(warm, limit_bucket)
+            slow_new = _count_above(warm, limit_bucket)
             # Buckets are coarse, so fewer calls than the nominal share may be above ``old_bucket``.
             nominal_count = percentile.slow_share * old_count
-            slow_old = max(count_above(baseline.recent, old_bucket), nominal_count)
+            slow_old = max(_count_above(baseline.recent, old_bucket), nominal_count)
             self._evidence[percentile.signal].add(slow_new, slow_old + repaired_count, odds)
 
     def _limit_bucket(self, old_bucket: int, percentile: _Percentile, distance_s: float) -> int:
@@ -380,7 +364,7 @@ class LatencyComparison:
         return mean_bucket + BUCKETS_PER_DOUBLING * log2(reference_s / mean_s)
 
 
-def _take_baseline(calls: _PathCalls, current: Round) -> _Baseline:
+def _take_baseline(calls: _PathCalls, current: _Round) -> _Baseline:
     """Consume a path's pending old calls, and return the baseline for its new calls.
 
     If the old version has never had a timed call on the path, its calls on all paths are used.
@@ -416,8 +400,8 @@ class Comparison:
         """
         self.old_is_worse = Evidence(intervals_min)
         """The evidence that the old version fails more often than the new one."""
-        self._outcomes = OutcomeComparison(plan, self.evidence, self.old_is_worse)
-        self.latency = LatencyComparison(plan, self.evidence)
+        self._outcomes = _OutcomeComparison(plan, self.evidence, self.old_is_worse)
+        self.latency = _LatencyComparison(plan, self.evidence)
         self.failures = Failures()
 
         self._pending_new = Counts()
@@ -453,7 +437,7 @@ class Comparison:
             interval: The number of the current report interval.
             expected_odds: The ratio of new to old calls that the new version's share implies, such
                 as 1/3 for 25%. If the pending calls have a lower ratio, the tests use this one
-                (see ``Round.skew``). With None, they always use the ratio of the pending calls.
+                (see ``_Round.skew``). With None, they always use the ratio of the pending calls.
         """
         has_new_calls = self._pending_new.requests or self._pending_new.overdue
         if not has_new_calls or not self._pending_old.requests:
@@ -471,7 +455,7 @@ class Comparison:
         self.latency.compare(calls)
         return True
 
-    def _take_round(self, interval: int, expected_odds: float | None) -> Round:
+    def _take_round(self, interval: int, expected_odds: float | None) -> _Round:
         """Move the pending calls to the compared ones, and return them."""
         new = self._pending_new
         old = self._pending_old
@@ -484,6 +468,6 @@ class Comparison:
         if expected_odds is not None:
             expected_new_calls = expected_odds * old.requests
             skew = max(1, expected_new_calls / max(new.requests, 1))
-        return Round(
+        return _Round(
             interval, new, old, all_new=self._compared_new, all_old=self._compared_old, skew=skew
         )

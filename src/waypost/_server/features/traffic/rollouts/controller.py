@@ -1,11 +1,7 @@
 """Drive the active rollouts from a node's traffic reports.
 
 Every node receives all reports and evaluates every rollout, so any node can show the progress, and
-a new leader continues without a gap. Only one node writes its decisions. Each write is conditional
-on the rule's revision, so it cannot undo an operator's request or the write of a later leader.
-
-The node that writes is the *coordinator*. A rollout's *callers* are the tenants that had called the
-service before its canary began. By default, their reports judge the canary (see ``witnesses``).
+a new coordinator continues without a gap.
 """
 
 import asyncio
@@ -57,9 +53,7 @@ class RolloutController:
     a new routing rule, which the coordinator writes.
     """
 
-    def __init__(
-        self, node: Node, routing: RoutingOperations, traffic: Traffic, webhooks: Webhooks
-    ) -> None:
+    def __init__(self, node: Node, routing: RoutingOperations, webhooks: Webhooks) -> None:
         self._node = node
         self._routing = routing
         self._checks = ExternalChecks(node, webhooks, self._refresh_progress)
@@ -84,6 +78,10 @@ class RolloutController:
         self._deciding = set[str]()
         """The tenants whose decisions are queued or being made."""
 
+    def attach(self, traffic: Traffic) -> None:
+        """Follow the reports and the crashes, and decide about once a second."""
+        node = self._node
+        self._checks.attach()
         node.on_tick.append(self._tick)
         node.observers.on_applied.append(self._note_crashes)
         node.observers.on_services_changed.append(self._forget_callers)
@@ -91,7 +89,6 @@ class RolloutController:
 
     @property
     def now_ms(self) -> int:
-        """The cluster time."""
         return self._node.writes.cluster_ms(self._node.clock())
 
     def status(self, service: ServiceName) -> Steps[RolloutStatus | None]:
@@ -167,7 +164,7 @@ class RolloutController:
         identity: str,
         service: ServiceName,
         rows: Sequence[InstanceCounts],
-        source: TrafficSource,
+        reporter_kind: TrafficSource,
         age_s: float,
     ) -> None:
         """Take a report's rows for one service: note the call and the caller, and add evidence."""
@@ -175,13 +172,13 @@ class RolloutController:
         if has_calls(rows) and self._exists(service):
             self._called_ns[service] = self._node.clock()
 
-        if source != "provider" and self._exists(service):
+        if reporter_kind != "provider" and self._exists(service):
             tenant = tenant_of(identity)
             others = (caller for caller in self._callers.get(service, ()) if caller != tenant)
             self._callers[service] = [*others, tenant][-RULE_ITEMS_MAX:]
 
         if (progress := self._refresh_progress(service)) is not None:
-            progress.add(identity, rows, source, began_ms=self.now_ms - int(age_s * 1000))
+            progress.add(identity, rows, reporter_kind, began_ms=self.now_ms - int(age_s * 1000))
 
     def _exists(self, service: ServiceName) -> bool:
         catalog = self._node.catalog

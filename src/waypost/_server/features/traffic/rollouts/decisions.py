@@ -1,26 +1,10 @@
-"""Decide when a canary, the new version in a rollout, takes its next step, passes or fails.
+"""Decide when a canary takes its next step, passes or fails. Begin at ``decide``.
 
-Each step of a plan limits the canary's share of the calls, and has a *hold*, which is the time for
-which it must last. Time moves a rollout forward, and only a fault stops it. Unproven signs of a
-fault delay the canary (see ``waiting``). If the old version fails most calls and the canary is
-proved better, it is accepted early.
+Time moves a rollout forward, and only a fault stops it. An *obstacle*, such as an unproven sign of
+a fault, keeps a step from ending after its hold. It is a sentence for the operator, or "" if there
+is none. If the old version fails most calls and the canary is proved better, it is accepted early.
 
-The amount of evidence decides whether an accepted version is labeled "passed" or "not measured". A
-*witness* is a reporter whose calls count as evidence.
-
-A decision is a new routing rule, which the caller writes.
-
-Find the reasons why the current step of a rollout cannot end yet.
-
-Each step has a *hold*, which is the time for which it must last. An *obstacle* keeps the step from
-ending after its hold.
-
-The reports of the callers and providers, the *witnesses*, may show a fault of the new version, the
-*canary*, without proving it. Weak evidence is a *suspicion*, which extends the steps. Stronger
-evidence is a *doubt*, which extends the canary until a proof is possible. Both keep the canary from
-being labeled "passed".
-
-The reasons are sentences for the operator, and "" means that there is none.
+The amount of evidence decides whether an accepted version is labeled "passed" or "not measured".
 """
 
 from typing import Final
@@ -59,24 +43,24 @@ CHECK_FAILURES_MAX: Final = 3
 
 def hold_ms(progress: Progress) -> int:
     """Return the current step's hold, which may be shorter if nobody calls the service."""
-    is_silent = progress.timers.silence_ms >= holds.SILENCE_MS
+    is_silent = progress.silence_ms >= holds.SILENCE_MS
     return holds.hold_of(progress.rollout.plan, progress.rollout.step, is_silent=is_silent)
 
 
 def hold_left_ms(progress: Progress) -> int:
-    return max(0, hold_ms(progress) - progress.timers.step_ms)
+    return max(0, hold_ms(progress) - progress.step_ms)
 
 
-def concern_of(progress: Progress) -> str:
+def _concern_of(progress: Progress) -> str:
     """Return the reason that a status shows: an obstacle, or else a suspicion."""
-    if obstacle := obstacle_of(progress):
+    if obstacle := _obstacle_of(progress):
         return obstacle
 
-    suspicion = suspicion_of(progress)
+    suspicion = _suspicion_of(progress)
     return f"{suspicion}." if suspicion else ""
 
 
-def obstacle_of(progress: Progress) -> str:
+def _obstacle_of(progress: Progress) -> str:
     """Return the reason why the step cannot end, apart from its hold, or ""."""
     if not progress.is_healthy:
         return f"Version {progress.rollout.version} has no healthy instance."
@@ -90,8 +74,8 @@ def obstacle_of(progress: Progress) -> str:
 
 
 def _obstacle_to_next_step(progress: Progress) -> str:
-    if progress.timers.step_ms < SUSPECTED_STEP_MS:
-        suspicion = suspicion_of(progress)
+    if progress.step_ms < SUSPECTED_STEP_MS:
+        suspicion = _suspicion_of(progress)
         if suspicion:
             return f"{suspicion}, so this step lasts up to {SUSPECTED_STEP_MS // 1000} s."
     return ""
@@ -104,15 +88,15 @@ def _obstacle_to_verdict(progress: Progress) -> str:
     if progress.rollout.is_failing:  # There is nothing to wait for, as the verdict is a failure.
         return ""
 
-    if progress.timers.healthy_ms < SUSPECTED_CANARY_MS:
-        suspicion = suspicion_of(progress)
+    if progress.healthy_ms < SUSPECTED_CANARY_MS:
+        suspicion = _suspicion_of(progress)
         if suspicion:
             return (
                 f"{suspicion}, so its canary lasts up to {SUSPECTED_CANARY_MS // 60_000} minutes."
             )
 
     extended_ms = holds.length_after_restart(plan)
-    if progress.timers.healthy_ms < extended_ms and progress.restarts.has_excess:
+    if progress.healthy_ms < extended_ms and progress.restarts.has_excess:
         return (
             f"An instance of version {version} has restarted, so its canary lasts "
             f"{format_duration(extended_ms * 10**6)}."
@@ -120,21 +104,21 @@ def _obstacle_to_verdict(progress: Progress) -> str:
 
     doubted_fault = progress.witnesses.doubt()
     has_errors = bool(progress.new_calls.merged().errors)
-    if (has_errors or doubted_fault) and progress.timers.healthy_ms < _PROOF_MS:
+    if (has_errors or doubted_fault) and progress.healthy_ms < _PROOF_MS:
         doubt = explanations.describe_suspicion(doubted_fault or "errors", version)
         return f"{doubt}, and the holds were too short to tell."
 
     # Until the plan's deadline, wait for the calls that would let the canary pass.
-    return missing_evidence(progress) if progress.timers.healthy_ms < plan.deadline_ms else ""
+    return _missing_evidence(progress) if progress.healthy_ms < plan.deadline_ms else ""
 
 
-def suspicion_of(progress: Progress) -> str:
+def _suspicion_of(progress: Progress) -> str:
     """Describe the fault toward which the evidence leans, or return ""."""
     signal = progress.witnesses.suspicion()
     return explanations.describe_suspicion(signal, progress.rollout.version) if signal else ""
 
 
-def missing_evidence(progress: Progress) -> str:
+def _missing_evidence(progress: Progress) -> str:
     """Return the reason why the canary cannot be labeled "passed", or ""."""
     version = progress.rollout.version
     good = progress.witnesses.good_calls
@@ -154,7 +138,7 @@ def missing_evidence(progress: Progress) -> str:
             "are needed. A web page and its requests count as one."
         )
 
-    if suspicion := suspicion_of(progress):
+    if suspicion := _suspicion_of(progress):
         return f"{suspicion}, but that was not proved."
     if signal := progress.witnesses.doubt():
         doubt = explanations.describe_suspicion(signal, version)
@@ -192,7 +176,7 @@ def decide(progress: Progress, now_ms: int, fleet: Fleet) -> RoutingRule | None:
         return None
     if accepted := _after_repair(progress):
         return accepted
-    if hold_left_ms(progress) or obstacle_of(progress):
+    if hold_left_ms(progress) or _obstacle_of(progress):
         return None
 
     step = rollout.step + 1
@@ -209,7 +193,7 @@ def current_status(progress: Progress, service: str) -> RolloutStatus:
     old = progress.old_calls.merged()
     return replace(
         explanations.status_of(service, progress.rule, progress.fleet),
-        waiting=concern_of(progress) if is_running else "",
+        waiting=_concern_of(progress) if is_running else "",
         step_hold_ms=hold_ms(progress) if is_running else 0,
         hold_left_ms=hold_left_ms(progress) if is_running else 0,
         new=explanations.figures_of(new),
@@ -252,13 +236,13 @@ def _after_absence(progress: Progress) -> RoutingRule | None:
     """
     version = progress.rollout.version
     timeout_ms = progress.rollout.plan.stall_timeout_ms
-    if progress.timers.unhealthy_ms < timeout_ms:
+    if progress.unhealthy_ms < timeout_ms:
         return None
 
     has_restarted_since = progress.restarts.new.count != progress.restarts.count_when_healthy
     if version not in progress.fleet.running and not has_restarted_since:
         why = f"Version {version} was stopped before its verdict."
-        return in_state(progress.rule, "canceled", why, progress.timers.decided_at_ms)
+        return in_state(progress.rule, "canceled", why, progress.decided_at_ms)
     return _failed(
         progress,
         f"Version {version} had no healthy instance for {format_duration(timeout_ms * 10**6)}. "
@@ -272,7 +256,7 @@ def _after_repair(progress: Progress) -> RoutingRule | None:
     if repaired is None or not _seems_to_work(progress):
         return None
 
-    lacks_evidence = bool(missing_evidence(progress))
+    lacks_evidence = bool(_missing_evidence(progress))
     if lacks_evidence and progress.rollout.plan.require_evidence:
         return None
 
@@ -283,7 +267,7 @@ def _after_repair(progress: Progress) -> RoutingRule | None:
         progress.rule,
         "completed",
         why,
-        progress.timers.decided_at_ms,
+        progress.decided_at_ms,
         label=label,
         decided_by=names,
     )
@@ -293,7 +277,7 @@ def _seems_to_work(progress: Progress) -> bool:
     """Return True if nothing speaks against a canary that has fewer errors than the old version."""
     if not progress.is_healthy or progress.awaits_check:
         return False
-    if progress.rollout.is_failing or progress.restarts.has_excess or suspicion_of(progress):
+    if progress.rollout.is_failing or progress.restarts.has_excess or _suspicion_of(progress):
         return False
     # Redirects and client errors are not errors, but do not show that anything works either.
     return not progress.new_calls.are_mostly_turned_away
@@ -302,14 +286,14 @@ def _seems_to_work(progress: Progress) -> bool:
 def _after_holds(progress: Progress) -> RoutingRule:
     """Return the rule with the verdict at the end of the last step."""
     rule = progress.rule
-    now_ms = progress.timers.decided_at_ms
+    now_ms = progress.decided_at_ms
     failing = failing_witness(progress.witnesses) or failing_total(progress.witnesses)
     if failing is not None:
         failures, names = failing
         why = explanations.describe_failures(progress.rollout.version, failures)
         return _failed(progress, why, names)
 
-    missing = missing_evidence(progress)
+    missing = _missing_evidence(progress)
     if not missing:
         why = f"Every step passed. {_coverage(progress)}"
         names = progress.witnesses.successful_callers()
@@ -330,7 +314,7 @@ def _failed(progress: Progress, why: str, witnesses: tuple[str, ...] = ()) -> Ro
         rule,
         "paused" if pauses else "rolled_back",
         why,
-        progress.timers.decided_at_ms,
+        progress.decided_at_ms,
         decided_by=witnesses,
     )
 

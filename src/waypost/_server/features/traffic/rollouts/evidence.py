@@ -1,55 +1,18 @@
-"""The statistical test that shows whether a new version has more bad calls than the old one.
+"""The statistical tests that show whether a new version has more bad calls than the old one.
 
-A *bad call* is a call with one kind of fault, such as a failed or a slow one. If the new version
-gets a tenth of the calls, it should also have about a tenth of the bad calls. Each bad call of the
-new version then adds much evidence against it, and each one of the old version removes a little.
-An outage that hits both versions gives no evidence.
+If the new version gets a tenth of the calls, it should also have about a tenth of the bad calls.
+Each bad call of the new version then adds much evidence against it, and each one of the old version
+removes a little. An outage that hits both versions gives no evidence.
 
-The test weighs the hypothesis that the new version is just as bad as is tolerated against three
-*alternatives*, in which it is 2, 8 or 32 times worse than that. For each alternative, ``Evidence``
-keeps a *log ratio*: the logarithm of how much likelier that alternative makes the bad calls so far.
+The main test weighs the hypothesis that the new version is just as bad as is tolerated against
+three *alternatives*, in which it is 2, 8 or 32 times worse than that. For each alternative,
+``Evidence`` keeps a *log ratio*: the logarithm of how much likelier that alternative makes the bad
+calls so far. ``strength_of`` combines the log ratios into the strength, on the same scale. It may
+be read at any time without raising the rate of false alarms (Ville's inequality; see Lindon and
+Malek, Anytime-Valid Inference for Multinomial Count Data, NeurIPS 2022).
 
-``joint_evidence`` combines the log ratios into one number on the same scale, the *strength*, which
-is compared with ``SUSPICION``, ``DOUBT`` and ``PROOF``. It may be read at any time without raising
-the rate of false alarms (Ville's inequality; see Lindon and Malek, Anytime-Valid Inference for
-Multinomial Count Data, NeurIPS 2022).
-
-Clients report their calls every few seconds. These *report intervals* are numbered.
-
-The ways in which a new version can be worse than the old one.
-
-Combine the evidence of several reporters against a new version into one strength.
-
-Each reporter has an ``Evidence``, with one *log ratio* for each *alternative*, which is a
-hypothesis about how much worse the new version is (see ``evidence``). Reporters are grouped by
-*tenant*, which is a group of identities that share their limits.
-
-The reporters' log ratios are added up, which assumes that they are independent. But a single
-*event*, such as a pause of one instance, shows in the reports of all callers at once. An event may
-therefore count only as much as one report interval of one reporter can, which is ``gain_max``. For
-example, if ``gain_max`` is 4.5 and three callers each gain 3 in the same interval, the joint log
-ratio is 4.5 and not 9.
-
-Test whether the cold instances of a new version are slower than a cold start explains.
-
-An instance is *cold* until it has served enough calls to fill its caches and compile its code. A
-slow version must be told apart from a cold one within about 50 calls. Counting the slow calls would
-waste too much of such a small sample, so this test uses the latency of every call.
-
-A call's *slowdown* is its latency divided by a reference, which is based on the old version's mean
-latency. The test judges the geometric mean of the slowdowns, so it calculates with logarithms.
-
-Find a canary that fails most of its calls, even if they are too few for a statistical proof.
-
-A *canary* is the new version during a rollout. It has a fault if all of these hold:
-
-1. It has had at least three calls.
-2. It has failed most of them. Errors that it shares with the old version are *excused*, and do not
-   count here, because they probably have a common cause, such as a database that is down.
-3. If the old version has errors too, the canary's error rate is higher by more than chance.
-
-For example, a canary that fails 4 of 6 calls has a fault if the old version fails 1 of 100. It has
-none if the old version fails 60 of 100 (rule 2), or 40 of 100 (rule 3).
+Two cases have too few calls for that test. ``ColdCalls`` judges the latency of cold instances, and
+``Failures`` finds a version that fails most of its calls.
 """
 
 from collections import defaultdict
@@ -137,8 +100,8 @@ Identical code does so about once in 100 comparisons.
 """
 
 
-class Peak(NamedTuple):
-    """The report interval that has added most to a log ratio. ``joint_evidence`` reads it."""
+class _Peak(NamedTuple):
+    """The report interval that has added most to a log ratio."""
 
     gain: float
     """The amount that the interval has added above 0, and that was not lost again since."""
@@ -155,7 +118,7 @@ class Evidence:
         self.gain_max = _GAIN_MAX_BY_INTERVALS[intervals_min]
         """The most that one report interval can add to a log ratio."""
         self.log_ratios = [0.0] * len(TIMES_WORSE)
-        self.peaks = [Peak(gain=0.0, interval=0)] * len(TIMES_WORSE)
+        self.peaks = [_Peak(gain=0.0, interval=0)] * len(TIMES_WORSE)
         self.begin_interval(0)
 
     def begin_interval(self, interval: int) -> None:
@@ -192,10 +155,10 @@ class Evidence:
         peak = self.peaks[alternative]
         gain_above_zero = log_ratio - max(self._at_interval_start[alternative], 0)
         if gain_above_zero > peak.gain:
-            self.peaks[alternative] = Peak(gain_above_zero, self._interval)
+            self.peaks[alternative] = _Peak(gain_above_zero, self._interval)
         elif peak.gain and log_ratio < peak.gain:
             # The log ratio has fallen, so only this much of the peak remains in it.
-            self.peaks[alternative] = Peak(max(log_ratio, 0), peak.interval)
+            self.peaks[alternative] = _Peak(max(log_ratio, 0), peak.interval)
 
 
 def _log_likelihood_ratio(bad_new: float, bad_old: float, chance: float, times: int) -> float:
@@ -214,7 +177,14 @@ TenantEvidence = Sequence[Evidence]
 
 
 def strength_of(tenants: Sequence[TenantEvidence]) -> float:
-    """Return the logarithm of the mean of the joint likelihood ratios of all alternatives."""
+    """Return the logarithm of the mean of the joint likelihood ratios of all alternatives.
+
+    The reporters' log ratios are added up, which assumes that they are independent. But a single
+    *event*, such as a pause of one instance, shows in the reports of all callers at once. An event
+    may therefore count only as much as one report interval of one reporter can, which is
+    ``gain_max``. For example, if ``gain_max`` is 4.5 and three callers each gain 3 in the same
+    interval, the joint log ratio is 4.5 and not 9.
+    """
     if not tenants:
         return 0.0
 
@@ -269,7 +239,13 @@ def _gains_by_event(tenant: TenantEvidence, alternative: int) -> dict[int, float
 
 
 class ColdCalls:
-    """The slowdowns of one reporter's calls to cold instances."""
+    """The slowdowns of one reporter's calls to cold instances.
+
+    A slow version must be told apart from a cold one within about 50 calls. Counting the slow calls
+    would waste too much of such a small sample, so this test uses the latency of every call. A
+    call's *slowdown* is its latency divided by a reference, which is based on the old version's
+    mean latency. The test judges the geometric mean of the slowdowns, so it uses logarithms.
+    """
 
     __slots__ = ("calls", "log_squares", "log_sum", "old_calls", "slow_intervals")
 
@@ -314,8 +290,8 @@ class ColdCalls:
 def cold_strength_of(reporters: Sequence[ColdCalls], intervals_min: int) -> float:
     """Return infinity for a proven fault, ``DOUBT`` for a suspected one, and otherwise 0.
 
-    These results can be compared with the thresholds in ``evidence``. A proof needs slow calls in
-    at least ``intervals_min`` report intervals, so that one pause of an instance is not enough.
+    A proof needs slow calls in at least ``intervals_min`` report intervals, so that one pause of an
+    instance is not enough.
     """
     calls = sum(reporter.calls for reporter in reporters)
     if calls < _COLD_CALLS_MIN:
@@ -337,6 +313,16 @@ def cold_strength_of(reporters: Sequence[ColdCalls], intervals_min: int) -> floa
 @dataclass(slots=True)
 class Failures:
     """The calls and errors of both versions that one reporter has counted since the canary began.
+
+    The canary has a fault if all of these hold:
+
+    1. It has had at least three calls.
+    2. It has failed most of them. Errors that it shares with the old version are *excused*, and do
+       not count here, because they probably have a common cause, such as a database that is down.
+    3. If the old version has errors too, the canary's error rate is higher by more than chance.
+
+    For example, a canary that fails 4 of 6 calls has a fault if the old version fails 1 of 100. It
+    has none if the old version fails 60 of 100 (rule 2), or 40 of 100 (rule 3).
 
     The fields whose names begin with "old" are the old version's, and the others the canary's.
     """

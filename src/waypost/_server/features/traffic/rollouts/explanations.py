@@ -32,8 +32,8 @@ _NOTABLE_RATIO: Final = 1.25
 
 def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:
     """Return the reason for a rollback, with the figures of the side that has proved the fault."""
-    sources = f" Reported by: {', '.join(new.sources)}." if new.sources else ""
-    return f"Version {version} {_describe_fault(signal, new, old)}{sources}"
+    reporters = f" Reported by: {', '.join(new.reporter_kinds)}." if new.reporter_kinds else ""
+    return f"Version {version} {_describe_fault(signal, new, old)}{reporters}"
 
 
 def _describe_fault(signal: Signal, new: Sums, old: Sums) -> str:
@@ -161,18 +161,18 @@ def describe_suspicion(signal: Signal, version: str) -> str:
 
 def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     """List the figures that were compared, and those that could not be seen."""
-    sources = set(seen.sources)
+    reporters = set(seen.reporter_kinds)
     latencies = [comparison.latency for comparison in witnesses.latency_comparisons]
     if not witnesses.has_compared_providers:
-        sources.discard("provider")
+        reporters.discard("provider")
 
     # Latency is compared between calls on the same path, which is a pair of zones, if possible.
     on_same_path = sum(latency.same_path_count for latency in latencies)
     on_other_paths = sum(latency.other_path_count for latency in latencies)
     compared = ["errors"]
     unseen = list[str]()
-    # The sources "grpc" (gRPC's load reports) and "tcp" (TCP proxies) report no statuses.
-    if sources - {"grpc", "tcp"}:
+    # The reporters "grpc" (gRPC's load reports) and "tcp" (TCP proxies) report no statuses.
+    if reporters - {"grpc", "tcp"}:
         compared.append("client errors")
     else:
         unseen.append("client errors")
@@ -192,9 +192,9 @@ def coverage(plan: RolloutPlan, witnesses: Witnesses, seen: Sums) -> str:
     if plan.check_url:
         compared.append("external check")
 
-    if "provider" not in sources:
+    if "provider" not in reporters:
         unseen.append("callers that do not report")
-    elif sources == {"provider"}:
+    elif reporters == {"provider"}:
         unseen.append("calls that do not reach a provider")
 
     text = f"Compared: {', '.join(compared)}."
@@ -304,7 +304,7 @@ def figures_of(sums: Sums) -> VersionFigures:
         errors=round(sums.errors),
         p50_ms=_quantile_ms(sums, 0.5),
         p90_ms=_quantile_ms(sums, 0.9),
-        sources=tuple(sums.sources),
+        sources=tuple(sums.reporter_kinds),
         unaccounted=sums.unaccounted_share,
     )
 

@@ -1,8 +1,8 @@
 """Call the external check of each rollout that has one.
 
-An external check is a webhook in the rollout's plan, which can fail the new version. Only one node,
-the *coordinator*, calls it. That node passes each result to the others, so that they show the same
-status, and a new coordinator continues the count of failures.
+An external check is a webhook in the rollout's plan, which can fail the new version. Only the
+coordinator calls it. That node passes each result to the others, so that they show the same status,
+and a new coordinator continues the count of failures.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from waypost._server.features.traffic.rollouts.decisions import current_status
 from waypost._server.features.traffic.rollouts.progress import Progress
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.node import Node
+from waypost._server.registry.peers import Channel
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
@@ -51,18 +52,19 @@ class _Call(NamedTuple):
 
 
 class ExternalChecks:
-    """The external checks of one node."""
-
     def __init__(
         self, node: Node, webhooks: Webhooks, progress_of: Callable[[ServiceName], Progress | None]
     ) -> None:
         self._node = node
         self._webhooks = webhooks
         self._progress_of = progress_of
-        self._channel = node.peers.channel("rollout-check", self._take_relayed)
         self._slots = Slots(SharedLimit(CALLS_MAX))
         self._latest: dict[ServiceName, _Call] = {}
-        node.on_stop.append(self._stop)
+        self._channel: Channel
+
+    def attach(self) -> None:
+        self._channel = self._node.peers.channel("rollout-check", self._take_relayed)
+        self._node.on_stop.append(self._stop)
 
     def call_if_due(self, service: ServiceName, progress: Progress) -> None:
         """Start a call if a step has begun, or if the interval has passed."""

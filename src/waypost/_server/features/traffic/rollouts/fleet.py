@@ -1,10 +1,4 @@
-"""The instances that a rollout observes: their number, zones and restarts.
-
-An instance is *usable* if clients can resolve it, and *suspect* if the registry has lost contact
-with it. Its *incarnation* identifies the process, and is higher for one that has started later.
-
-Compare the restarts of a canary, the new version in a rollout, with those of the old version.
-"""
+"""The instances that a rollout observes: their number, zones and restarts."""
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
@@ -111,7 +105,7 @@ class Fleet:
         return version in self._arrivals and self._arrivals[version] > self._arrivals[other]
 
     def zone_of(self, row: InstanceCounts) -> str:
-        """Return the zone that has served a row. Some sources name only the version."""
+        """Return the zone that has served a row. Some reporters name only the version."""
         member = self.members.get(row.id)
         return self.only_zone([row.version]) if member is None else member.zone
 

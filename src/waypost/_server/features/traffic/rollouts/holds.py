@@ -1,8 +1,7 @@
-"""The times for which a rollout keeps a new version on trial.
+"""The times for which a canary lasts.
 
-The version on trial is the *canary*. A rollout raises its share of the calls in *steps*, and each
-step has a *hold*, which is the shortest time that it must last. By default, a rollout of three
-steps has holds of 10 s, 10 s and 80 s. Time counts only while the canary has a healthy instance.
+By default, a rollout of three steps has holds of 10 s, 10 s and 80 s. Time counts only while the
+canary has a healthy instance.
 """
 
 from typing import Final

@@ -26,6 +26,7 @@ from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
+from waypost._server.registry.peers import Channel
 from waypost._server.runtime.chunking import in_slices
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -85,16 +86,14 @@ class _Outbox:
 class Notifications:
     """The notifications of one node.
 
-    A change of a rollout is queued in its service's ``_Outbox`` on every node. On the coordinator,
-    which is the one node that acts for the cluster, a task sends the queue. A notification is
-    *finished* once it was delivered or abandoned, and all nodes then remove it from their queues.
+    A change of a rollout is queued in its service's ``_Outbox`` on every node, and a task on the
+    coordinator sends the queue. A notification is *finished* once it was delivered or abandoned.
     """
 
     def __init__(self, node: Node, controller: RolloutController, webhooks: Webhooks) -> None:
         self._node = node
         self._controller = controller
         self._webhooks = webhooks
-        self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
 
         self._latest: dict[ServiceName, Rollout] = {}
         """The current rollouts that have a webhook."""
@@ -105,6 +104,11 @@ class Notifications:
         self._review_ns = 0
         """The time of the next review of the outboxes."""
 
+        self._channel: Channel
+
+    def attach(self) -> None:
+        node = self._node
+        self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
         self._queue_changes(node.catalog.routing_rules, is_starting=True)
         node.observers.on_services_changed.append(self._queue_changes)
         node.on_tick.append(self._review)

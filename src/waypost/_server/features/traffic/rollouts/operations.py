@@ -3,11 +3,8 @@
 A client may retry any action. Starting a rollout again has no effect while it is active.
 
 A rollout is *started* by a request, and has *begun* once its version runs. Starting a newer version
-*overtakes* the active rollout, which ends it. The *origin* of a webhook limits the addresses to
-which a node may connect for it. If a plan names *witnesses*, they are the only consumers whose
-reports count in the rollout.
-
-Each function in ``transitions`` takes a routing rule, and returns the rule after one such change.
+*overtakes* the active rollout, which ends it. Each function in ``transitions`` takes a routing
+rule, and returns the rule after one such change.
 """
 
 import re
@@ -46,8 +43,6 @@ _ATTEMPTS: Final = 3
 
 
 class RolloutOperations:
-    """The operations on rollouts that all APIs share."""
-
     def __init__(
         self,
         node: Node,

@@ -1,19 +1,8 @@
-"""Collect one node's observations of a *canary*, which is the new version in a rollout.
+"""Collect one node's observations of a canary, from which ``decisions`` decides.
 
-A rollout consists of steps, each of which limits the canary's share of the calls. ``decisions``
-reads the observations to decide on the next step and on the verdict. They exist only in memory, so
-a node that starts during a rollout collects new evidence, and repeats the current step.
-
-The *fleet* is the service's instances. A *witness* is a reporter whose calls count as evidence.
-
-Measure the times on which the decisions about a canary, the new version in a rollout, depend.
-
-All times are in milliseconds. A name that ends in ``_at_ms`` is a point in time, and any other is a
-duration.
-
-Follow the share of the calls that a canary, the new version in a rollout, gets and may get.
-
-Shares are in percent. A ``Fleet`` has the service's instances at one time.
+They exist only in memory, so a node that starts during a rollout collects new evidence, and repeats
+the current step. Shares are in percent. A name that ends in ``_at_ms`` is a point in time. The
+times advance only when a decision is made.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -38,47 +27,7 @@ _HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000) + TICK_MS_MAX
 """The time after which every active consumer has reported, even if a report was delayed."""
 
 
-class Timers:
-    """The timers of one canary. They advance only when a decision is made."""
-
-    def __init__(self, now_ms: int, *, healthy_ms: int, silence_ms: int) -> None:
-        self.began_at_ms = now_ms
-        self.decided_at_ms = now_ms
-        """The time of the latest decision, which serves as the current time until the next one."""
-        self.called_at_ms = now_ms - silence_ms
-        """The latest time at which the service may have had a call."""
-
-        self.healthy_ms = healthy_ms
-        """The time for which the canary has had a healthy instance."""
-        self.step_ms = 0
-        """The part of that time that belongs to the current step of the rollout."""
-        self.unhealthy_ms = 0
-        """The time since the canary last had a healthy instance."""
-
-    @property
-    def silence_ms(self) -> int:
-        """The time for which the service is known to have had no calls."""
-        return self.decided_at_ms - self.called_at_ms
-
-    def advance_to(self, now_ms: int) -> int:
-        """Set the time of a new decision. Return the time that was observed since the last one."""
-        gap_ms = max(now_ms - self.decided_at_ms, 0)
-        observed_ms = min(gap_ms, TICK_MS_MAX)
-        # The service may have had calls in the rest of the gap, so that does not count as silence.
-        self.called_at_ms += gap_ms - observed_ms
-        self.decided_at_ms = now_ms
-        return observed_ms
-
-    def add_healthy(self, elapsed_ms: int) -> None:
-        """Count a time in which the canary had a healthy instance."""
-        self.healthy_ms += elapsed_ms
-        self.step_ms += elapsed_ms
-        self.unhealthy_ms = 0
-
-
-class CanaryShare:
-    """The current share of one canary, and the limit on it."""
-
+class _CanaryShare:
     def __init__(self, rollout: Rollout) -> None:
         self._version = rollout.version
         self._old_instances_max = rollout.old_instances
@@ -141,9 +90,9 @@ class _Calls:
         self.called = Sums(is_counter=True)
         self.served = Sums(is_counter=True)
 
-    def add(self, counts: Counts, source: TrafficSource) -> None:
-        side = self.served if source == "provider" else self.called
-        side.add_counts(counts, source)
+    def add(self, counts: Counts, reporter_kind: TrafficSource) -> None:
+        side = self.served if reporter_kind == "provider" else self.called
+        side.add_counts(counts, reporter_kind)
 
     def merged(self) -> Sums:
         return merge(self.called, self.served)
@@ -197,9 +146,20 @@ class Progress:
 
         # If the rollout is past its first step, assume that each earlier step took its least time.
         earlier_steps_ms = holds.holds_before(rollout.plan, rollout.step)
-        self.timers = Timers(now_ms, healthy_ms=earlier_steps_ms, silence_ms=silence_ms)
+        self.began_at_ms = now_ms
+        self.decided_at_ms = now_ms
+        """The time of the latest decision, which serves as the current time until the next one."""
+        self.called_at_ms = now_ms - silence_ms
+        """The latest time at which the service may have had a call."""
+
+        self.healthy_ms = earlier_steps_ms
+        """The time for which the canary has had a healthy instance."""
+        self.step_ms = 0
+        """The part of that time that belongs to the current step of the rollout."""
+        self.unhealthy_ms = 0
+        """The time since the canary last had a healthy instance."""
         self.fleet = Fleet()
-        self.share = CanaryShare(rollout)
+        self.share = _CanaryShare(rollout)
         self.restarts = RestartComparison(rule, rollout.version)
         self.check = _CheckResults()
 
@@ -226,7 +186,7 @@ class Progress:
         assert rule.rollout is not None
         if rule.rollout.step != self.rollout.step:
             self.witnesses.begin_step()
-            self.timers.step_ms = 0
+            self.step_ms = 0
             self.check.has_passed = False
         self.rule = rule
         self.rollout = rule.rollout
@@ -235,7 +195,7 @@ class Progress:
         self,
         identity: str,
         rows: Sequence[InstanceCounts],
-        source: TrafficSource,
+        reporter_kind: TrafficSource,
         *,
         began_ms: float = inf,
     ) -> None:
@@ -245,11 +205,11 @@ class Progress:
         is left out, because it may be about an earlier instance with the same id and version.
         """
         if has_calls(rows):
-            self.timers.called_at_ms = self.timers.decided_at_ms
+            self.called_at_ms = self.decided_at_ms
         if began_ms < self._counts_from_ms:
             return
 
-        is_provider = source == "provider"
+        is_provider = reporter_kind == "provider"
         rejected = self.rule.rejected
         if not (is_provider or self._is_witness(identity)):
             self.has_ignored_reports = True
@@ -258,12 +218,10 @@ class Progress:
         rows = [row for row in rows if row.version not in rejected]
         # A web page counts as one call, however many requests it makes.
         rows = self._page_loads.as_calls(identity, rows)
-        samples = self._sampler.take(
-            rows, self.fleet, self.timers.decided_at_ms, is_provider=is_provider
-        )
+        samples = self._sampler.take(rows, self.fleet, self.decided_at_ms, is_provider=is_provider)
         for sample in samples:
             calls = self.new_calls if sample.is_new else self.old_calls
-            calls.add(sample.counts, source)
+            calls.add(sample.counts, reporter_kind)
         self.witnesses.add(PROVIDERS if is_provider else identity, samples)
 
     def _is_witness(self, identity: str) -> bool:
@@ -295,37 +253,53 @@ class Progress:
             return
 
         version = self.rollout.version
-        was_ever_healthy = self.timers.healthy_ms > 0
+        was_ever_healthy = self.healthy_ms > 0
         has_appeared = version in fleet.running and version not in self.fleet.running
         if was_ever_healthy and has_appeared:
             # The version was deployed again, and needs time to start.
-            self.timers.unhealthy_ms = 0
+            self.unhealthy_ms = 0
 
         self.fleet = fleet
-        started = self.restarts.new.observe(fleet, self.timers.decided_at_ms)
+        started = self.restarts.new.observe(fleet, self.decided_at_ms)
         self._sampler.retain(fleet, started)
-        self.restarts.old.observe(fleet, self.timers.decided_at_ms)
+        self.restarts.old.observe(fleet, self.decided_at_ms)
 
     def advance(self, now_ms: int, fleet: Fleet) -> None:
         """Advance the timers to ``now_ms``, and compare the calls that have been reported."""
-        elapsed_ms = self.timers.advance_to(now_ms)
+        elapsed_ms = self._advance_clock(now_ms)
         self.set_fleet(fleet)
         self._count_health(elapsed_ms)
 
         self.share.update(self.rule, self.fleet, now_ms)
-        elapsed_s = (now_ms - self.timers.began_at_ms) / 1000
+        elapsed_s = (now_ms - self.began_at_ms) / 1000
         has_risen = self.share.has_just_risen(now_ms)
         self.witnesses.update(elapsed_s, self.share.odds, has_risen=has_risen)
 
     def _count_health(self, elapsed_ms: int) -> None:
         """Count some time as healthy or as unhealthy.
 
-        It counts as neither if the canary's usable instances are all *suspect*. The registry has
+        It counts as neither if the canary's usable instances are all suspect. The registry has
         then lost contact with them, but they may still work.
         """
         usable_instances = self.fleet.running[self.rollout.version]
         if self.is_healthy:
-            self.timers.add_healthy(elapsed_ms)
+            self.healthy_ms += elapsed_ms
+            self.step_ms += elapsed_ms
+            self.unhealthy_ms = 0
             self.restarts.count_when_healthy = self.restarts.new.count
         elif not usable_instances:
-            self.timers.unhealthy_ms += elapsed_ms
+            self.unhealthy_ms += elapsed_ms
+
+    @property
+    def silence_ms(self) -> int:
+        """The time for which the service is known to have had no calls."""
+        return self.decided_at_ms - self.called_at_ms
+
+    def _advance_clock(self, now_ms: int) -> int:
+        """Set the time of a new decision. Return the time that was observed since the last one."""
+        gap_ms = max(now_ms - self.decided_at_ms, 0)
+        observed_ms = min(gap_ms, TICK_MS_MAX)
+        # The service may have had calls in the rest of the gap, so that does not count as silence.
+        self.called_at_ms += gap_ms - observed_ms
+        self.decided_at_ms = now_ms
+        return observed_ms

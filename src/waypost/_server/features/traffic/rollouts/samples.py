@@ -1,19 +1,7 @@
 """Label the calls in a traffic report, so that the versions can be compared under equal conditions.
 
-A report has one *row* of counts for each instance that was called. The latency of those calls
-depends on the zones at both ends, and on how long the instance has been running.
-
-Count each load of a web page as one call in a rollout.
-
-A page's requests, such as those for its scripts, all go to the version that served the page. If
-each of them counted, one visitor's failing page would look like many independent failures of that
-version. The ``page_role`` of a report's row says how its calls count:
-
-- "" marks ordinary calls. They include the page loads, which usually count as successes.
-- "part" marks the other requests of pages, which are left out.
-- "failure" marks the page loads that have failed because one of those requests did.
-
-A failed load thus appears twice, as a success and as a failure, so one success is removed for it.
+The latency of a call depends on the zones at both ends, and on how long the instance has been
+running. A web page counts as one call, however many requests it makes.
 """
 
 from collections import Counter
@@ -32,7 +20,7 @@ COLD_CALLS: Final = 100
 _ANY_CONSUMER_ZONE: Final = ""
 """The consumer's zone in the path of a provider's report, which covers all its consumers."""
 _UNNAMED: Final = ""
-"""The instance id in the rows of a source that names only the version."""
+"""The instance id in the rows of a reporter that names only the version."""
 
 Path = tuple[str, str]
 """The zones of a consumer and of the instance that it calls."""
@@ -41,7 +29,18 @@ Warmth = Literal["ignored", "cold", "warm"]
 
 
 class PageLoads:
-    """Replaces the success of a page load with the failure that one of its requests has caused."""
+    """Replaces the success of a page load with the failure that one of its requests has caused.
+
+    A page's requests, such as those for its scripts, all go to the version that served the page. If
+    each of them counted, one visitor's failing page would look like many independent failures of
+    that version. The ``page_role`` of a row says how its calls count:
+
+    - "" marks ordinary calls. They include the page loads, which usually count as successes.
+    - "part" marks the other requests of pages, which are left out.
+    - "failure" marks the page loads that have failed because one of those requests did.
+
+    A failed load thus appears as a success and as a failure, so one success is removed for it.
+    """
 
     def __init__(self, new_version: str) -> None:
         self._new_version = new_version
@@ -69,7 +68,7 @@ class PageLoads:
                 self._to_omit[key] -= omitted
                 # Keep the latencies and redirects, because those pages did load. Also, a canary
                 # with fewer redirects than an old version that mostly redirects is taken to repair
-                # those calls, and is allowed more client errors (see ``rounds``).
+                # those calls, and is allowed more client errors (see ``Round``).
                 counts = replace(counts, requests=counts.requests - omitted)
             calls.append(replace(row, counts=counts))
         return calls

@@ -1,8 +1,4 @@
-"""Combine the evidence about a canary, the new version in a rollout, from all of its witnesses.
-
-A *witness* is a tenant that calls the service, or all providers together. A tenant is either a
-static identity, or a trust rule with all identities that log in through it. Each identity has its
-own ``Comparison`` of the two versions.
+"""Combine the evidence about a canary from all of its witnesses.
 
 Each witness can prove a fault alone, and so can all callers together. One witness's successes never
 refute another's failures, because callers use different routes, and providers never see a refused
@@ -10,28 +6,10 @@ connection.
 
 Providers also count requests that bypass the rollout, such as those of a Kubernetes Service, so the
 versions may serve different routes. The providers therefore judge only server errors, unless no
-caller reports durations. Among the sources, only gRPC's load reports lack durations.
+caller reports durations. Only gRPC's load reports lack durations.
 
-The statistical evidence for each *signal*, or kind of fault, is judged at three levels:
-
-- ``suspicion``: the evidence leans against the canary, so the rollout lasts longer.
-- ``doubt``: the evidence is considerable, so the canary cannot be labeled "passed".
-- ``finding``: the evidence is a proof, so the canary fails.
-
-``testimonies`` judges the plain counts of errors instead, which works with fewer calls.
-
-Measure how strongly the comparisons of some reporters show one *signal*, or kind of fault.
-
-The *strength* of evidence is the logarithm of a likelihood ratio, so 0 means no evidence either
-way. ``evidence`` has the thresholds. A *tenant* is a group of identities that share their limits.
-
-The signal "cold" means that instances are too slow just after their start. Its test, in
-``cold_start``, differs from that of all other signals, but has results on the same scale.
-
-Judge a canary, the new version in a rollout, by the witnesses' plain counts of errors.
-
-A *witness* is a caller, or all providers together. These judgments cover the cases in which one
-version fails most of its calls. ``Failures`` has the exact rules.
+``Witnesses`` judges the statistical evidence. A ``_Testimony`` rests on plain counts of errors
+instead, which work with fewer calls if one version fails most of them:
 
 - ``failing_witness``: some witness has made several calls to the canary, and most have failed.
 - ``failing_total``: most of all calls to the canary have failed, even if there was only one. This
@@ -76,7 +54,7 @@ _OTHERS: Final = "(others)"
 """The tenant that stands for all static identities beyond ``IDENTITIES_MAX``."""
 
 
-def suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
+def _suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
     """Return the signals with any evidence of a fault. Testing the others would waste time."""
     return [
         signal
@@ -91,7 +69,7 @@ def _has_evidence(comparison: Comparison, signal: Signal) -> bool:
     return max(comparison.evidence[signal].log_ratios) > 0
 
 
-def callers_strength(signal: Signal, tenants: Sequence[Tenant]) -> float:
+def _callers_strength(signal: Signal, tenants: Sequence[Tenant]) -> float:
     """Return the strength of the tenants' joint evidence, or one tenant's if that is more.
 
     A fault may affect only one tenant, so each is also tested alone. With n such tests, a false
@@ -109,12 +87,11 @@ def _tenant_strength(signal: Signal, tenant: Tenant) -> float:
     joint = _joint_strength(signal, [tenant])
     if len(tenant) == 1:
         return joint
-    strongest = max(reporter_strength(signal, comparison) for comparison in tenant)
+    strongest = max(_reporter_strength(signal, comparison) for comparison in tenant)
     return max(joint, strongest - log(len(tenant)))
 
 
-def reporter_strength(signal: Signal, comparison: Comparison) -> float:
-    """Return the strength of the evidence in a single comparison."""
+def _reporter_strength(signal: Signal, comparison: Comparison) -> float:
     only_tenant = [comparison]
     return _joint_strength(signal, [only_tenant])
 
@@ -130,7 +107,7 @@ def _joint_strength(signal: Signal, tenants: Sequence[Tenant]) -> float:
     return strength_of(evidence)
 
 
-class Finding(NamedTuple):
+class _Finding(NamedTuple):
     """Evidence that the new version is worse."""
 
     signal: Signal
@@ -154,7 +131,7 @@ class Witnesses:
         """The number of the report interval in which ``update`` was last called."""
         self._has_timing_callers = False
         """Whether a caller has reported the duration of a call to the canary."""
-        self.finding: Finding | None = None
+        self.finding: _Finding | None = None
         """The proof of a fault, if there is one."""
 
     def add(self, name: str, samples: Sequence[Sample]) -> None:
@@ -216,7 +193,6 @@ class Witnesses:
 
     @property
     def has_callers(self) -> bool:
-        """Whether a caller has reported."""
         return bool(self.callers)
 
     @property
@@ -235,7 +211,7 @@ class Witnesses:
             return finding.signal
 
         latencies = [comparison.latency for comparison in self.latency_comparisons]
-        # Instances are slow just after their start, while they are *cold*. A slow version looks the
+        # Instances are slow just after their start, while they are cold. A slow version looks the
         # same, until enough calls to warm instances have shown its final latency.
         is_cold = sum(latency.warm_count for latency in latencies) < COLD_CALLS
         is_slow = any(
@@ -252,19 +228,20 @@ class Witnesses:
         finding = self._find(SUSPICION)
         return finding.signal if finding else None
 
-    def _find(self, threshold: float) -> Finding | None:
+    def _find(self, threshold: float) -> _Finding | None:
         """Return the first signal whose evidence reaches a strength, with its witnesses."""
         tenants = list(self.tenants.values())
-        for signal in suspected_signals(self.comparisons):
-            if callers_strength(signal, tenants) >= threshold:
+        for signal in _suspected_signals(self.comparisons):
+            if _callers_strength(signal, tenants) >= threshold:
                 by_caller = {
-                    name: reporter_strength(signal, caller) for name, caller in self.callers.items()
+                    name: _reporter_strength(signal, caller)
+                    for name, caller in self.callers.items()
                 }
-                return Finding(signal, ranked_names(by_caller) or self.successful_callers())
+                return _Finding(signal, _ranked_names(by_caller) or self.successful_callers())
 
             providers_judge = signal == "errors" or not self._has_timing_callers
-            if providers_judge and reporter_strength(signal, self.providers) >= threshold:
-                return Finding(signal, (PROVIDERS,))
+            if providers_judge and _reporter_strength(signal, self.providers) >= threshold:
+                return _Finding(signal, (PROVIDERS,))
         return None
 
     def provider_failures(self) -> Failures:
@@ -290,23 +267,23 @@ class Witnesses:
 
     def successful_callers(self) -> tuple[str, ...]:
         """Return the callers that have compared successful calls, the busiest first."""
-        return ranked_names({name: caller.good for name, caller in self.callers.items()})
+        return _ranked_names({name: caller.good for name, caller in self.callers.items()})
 
 
-def ranked_names(scores: Mapping[str, float]) -> tuple[str, ...]:
+def _ranked_names(scores: Mapping[str, float]) -> tuple[str, ...]:
     """Return the names with a positive score, beginning with the highest."""
     names = sorted((name for name in scores if scores[name] > 0), key=lambda name: -scores[name])
     return tuple(names[:RULE_ITEMS_MAX])
 
 
-class Testimony(NamedTuple):
+class _Testimony(NamedTuple):
     """The counts of calls and errors that justify a decision, and the witnesses behind them."""
 
     failures: Failures
     witnesses: tuple[str, ...]
 
 
-def failing_witness(witnesses: Witnesses) -> Testimony | None:
+def failing_witness(witnesses: Witnesses) -> _Testimony | None:
     """Return the counts of the first witness, or group of callers, that shows a fault."""
     by_name = {name: caller.failures for name, caller in witnesses.callers.items()}
     by_tenant = defaultdict[str, list[str]](list)
@@ -322,13 +299,13 @@ def failing_witness(witnesses: Witnesses) -> Testimony | None:
         total = sum((by_name[name] for name in names), Failures())
         if total.is_fault:
             errors = {name: by_name[name].errors for name in names}
-            return Testimony(total, ranked_names(errors))
+            return _Testimony(total, _ranked_names(errors))
 
     served = witnesses.provider_failures()
-    return Testimony(served, (PROVIDERS,)) if served.is_fault else None
+    return _Testimony(served, (PROVIDERS,)) if served.is_fault else None
 
 
-def failing_total(witnesses: Witnesses) -> Testimony | None:
+def failing_total(witnesses: Witnesses) -> _Testimony | None:
     """Return the counts of all callers, or of the providers, if the canary is clearly worse.
 
     Callers are not tried alone, because one of many can fail its only call by chance.
@@ -336,13 +313,13 @@ def failing_total(witnesses: Witnesses) -> Testimony | None:
     called = _total_failures(witnesses.callers.values())
     if called.is_clearly_worse:
         errors = {name: caller.failures.errors for name, caller in witnesses.callers.items()}
-        return Testimony(called, ranked_names(errors))
+        return _Testimony(called, _ranked_names(errors))
 
     served = witnesses.provider_failures()
-    return Testimony(served, (PROVIDERS,)) if served.is_clearly_worse else None
+    return _Testimony(served, (PROVIDERS,)) if served.is_clearly_worse else None
 
 
-def proven_repair(witnesses: Witnesses) -> Testimony | None:
+def proven_repair(witnesses: Witnesses) -> _Testimony | None:
     """Return the counts and their witnesses if the canary repairs a mostly failing version."""
     # The tenants that have called the old version decide, or else the providers do. Each tenant is
     # a list with the comparisons of its identities.
@@ -362,7 +339,7 @@ def proven_repair(witnesses: Witnesses) -> Testimony | None:
         return None
 
     evidence = [[comparison.old_is_worse for comparison in tenant] for tenant in tenants]
-    return Testimony(total, names) if strength_of(evidence) >= PROOF else None
+    return _Testimony(total, names) if strength_of(evidence) >= PROOF else None
 
 
 def _total_failures(comparisons: Iterable[Comparison]) -> Failures:
