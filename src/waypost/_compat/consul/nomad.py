@@ -114,7 +114,7 @@ def _checks_with_id(call: Call, node: NodeName, check_id: str) -> list[tuple[Rec
     unfiltered = call.features.registry.node.catalog  # Only this one has an index by check id.
 
     checks: list[tuple[Record, CheckState]] = []
-    for service, instance_id in unfiltered.checks.owners(node, check_id):
+    for service, instance_id in unfiltered.checks.instances_with(node, check_id):
         record = catalog.find(service, instance_id) if catalog.shows(service) else None
         if record is None:
             continue

@@ -122,7 +122,7 @@ class CheckIds:
         # After a restart of this server, several instances may already use the id. Any of them may
         # be a copy, so record nothing in that case. Two users are enough to tell.
         user = command.service, command.id
-        current_users = list(islice(catalog.checks.owners(machine, check_id), 2))
+        current_users = list(islice(catalog.checks.instances_with(machine, check_id), 2))
         is_only_user = current_users == [user]
         if is_only_user:
             self._first_users[machine, check_id] = user

@@ -321,8 +321,8 @@ class Catalog:
         if of_node is not None and (among is None or among("")):
             return of_node
 
-        owners = self.checks.owners(node, check_id)
-        services = {service for service, _ in owners}
+        candidates = self.checks.instances_with(node, check_id)
+        services = {service for service, _ in candidates}
         ranks = {
             service: self.nodes.rank(node, service)
             for service in services
@@ -330,7 +330,7 @@ class Catalog:
         }
         ranked = sorted(
             (ranks[service], service, instance_id)
-            for service, instance_id in owners
+            for service, instance_id in candidates
             if service in ranks
         )
 

@@ -384,16 +384,16 @@ def metric(name: str, samples: Samples | float) -> Metric:
     return DEFINITIONS[name].with_samples(samples)
 
 
-class MetricSources:
+class MetricCollectors:
     """The functions that report the metrics of a node's components."""
 
     def __init__(self) -> None:
-        self._sources: list[Callable[[], list[Metric]]] = []
+        self._collectors: list[Callable[[], list[Metric]]] = []
 
-    def add(self, source: Callable[[], list[Metric]]) -> None:
+    def add(self, collector: Callable[[], list[Metric]]) -> None:
         """Add a function that is called for every scrape."""
-        self._sources.append(source)
+        self._collectors.append(collector)
 
     def collect(self) -> list[Metric]:
-        """Return the current metrics of all sources."""
-        return [family for source in self._sources for family in source()]
+        """Return the current metrics of all collectors."""
+        return [family for collector in self._collectors for family in collector()]

@@ -163,8 +163,8 @@ def _check_checks(catalog: Catalog) -> None:
                     every.append("starting" if is_new else state.status)
                 assert record.health == max(every, key=SEVERITIES.__getitem__)
     assert sorted(checks.instances) == sorted(concerned)
-    indexed = {(*place, key) for place, keys in checks._owners.items() for key in keys}
-    assert all(checks._owners.values())
+    indexed = {(*place, key) for place, keys in checks._by_check_id.items() for key in keys}
+    assert all(checks._by_check_id.values())
     assert indexed == {
         (node, state.check.id, key) for node in on for key in on[node] for state in checks.own(key)
     }

@@ -49,7 +49,7 @@ class CheckTable:
     """
 
     __slots__ = (
-        "_owners",
+        "_by_check_id",
         "_reported",
         "_reported_revision",
         "changed",
@@ -73,9 +73,9 @@ class CheckTable:
         self.timed_out: dict[ServiceName, dict[InstanceId, bool]] = {}
         """A derived index of the instances that have a check with ``has_timed_out``.
 
-        The inner dicts are used as sets, here and in ``_owners``. Their values are always True.
+        The inner dicts are used as sets, here and in ``_by_check_id``. Their values are always True.
         """
-        self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
+        self._by_check_id: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
         """A derived index from (node, check id) to the instances that have such a check."""
 
         # The remaining attributes only inform other modules of changes.
@@ -138,9 +138,9 @@ class CheckTable:
         """Find a check of the given node, or of the given instance if ``node`` is empty."""
         return find_state(self.nodes.get(node, ()) if node else self.own(key), check_id)
 
-    def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
+    def instances_with(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
         """Return the instances on a node that have a check with this id (usually just one)."""
-        return self._owners.get((node, check_id), {})
+        return self._by_check_id.get((node, check_id), {})
 
     def overlaid(self) -> "CheckTable":
         """Return a copy-on-write view of the table for the dry run of a transaction."""
@@ -148,7 +148,7 @@ class CheckTable:
         copy.instances = overlay(self.instances)
         copy.nodes = overlay(self.nodes)
         copy.revisions = overlay(self.revisions)
-        copy._owners = overlay(self._owners, overlay)
+        copy._by_check_id = overlay(self._by_check_id, overlay)
         copy.timed_out = overlay(self.timed_out, overlay)
         copy.revision = self.revision
         copy.count = self.count
@@ -229,8 +229,8 @@ class CheckTable:
             self.versions.pop(before.node, None)
             self.count -= len(before.checks)
             discard_from(self.timed_out, *key)
-            for index_key in _owner_index_keys(before):
-                discard_from(self._owners, index_key, key)
+            for index_key in _index_keys(before):
+                discard_from(self._by_check_id, index_key, key)
 
         if checked is not None:
             self.versions.pop(checked.node, None)
@@ -239,8 +239,8 @@ class CheckTable:
             if any(state.has_timed_out for state in checked.checks):
                 service, instance_id = key
                 self.timed_out.setdefault(service, {})[instance_id] = True
-            for index_key in _owner_index_keys(checked):
-                self._owners.setdefault(index_key, {})[key] = True
+            for index_key in _index_keys(checked):
+                self._by_check_id.setdefault(index_key, {})[key] = True
         elif before is not None:
             del self.instances[key]
 
@@ -256,8 +256,8 @@ class CheckTable:
             self.nodes.pop(node, None)
 
 
-def _owner_index_keys(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
-    """Return the keys under which the index ``_owners`` lists an instance."""
+def _index_keys(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
+    """Return the keys under which the index ``_by_check_id`` lists an instance."""
     if not checked.node:
         return []
     return [(checked.node, state.check.id) for state in checked.checks]

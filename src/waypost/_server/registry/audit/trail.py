@@ -165,13 +165,13 @@ class AuditTrail:
             # The outcome of a PutApplication is 0 if it has changed nothing of substance.
             is_deploy_heartbeat = outcomes == [0] and type(commands[0]) is PutApplication
             if not is_deploy_heartbeat:
-                did = list(map(describe_command, commands, outcomes))
-                lines.append(_Line(time, revision, by.name, by.protocol, by.address, did))
+                done = list(map(describe_command, commands, outcomes))
+                lines.append(_Line(time, revision, by.name, by.protocol, by.address, done))
 
         # Each declaration that the log entry has changed gets a line of its own.
         for author, source, change, entry in applied.configured:
             if author.name:
-                did = [describe_declaration(source, change, entry)]
+                did: list[Description] = [describe_declaration(source, change, entry)]
                 line = _Line(time, revision, author.name, author.protocol, author.address, did)
                 lines.append(line)
 

@@ -22,7 +22,7 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost._server.registry.cluster_version import ClusterVersion
-from waypost._server.registry.metrics import MetricSources
+from waypost._server.registry.metrics import MetricCollectors
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.registrations import Leases, lease_of
 from waypost._server.registry.operations.status import status_of
@@ -84,7 +84,7 @@ class NodeRegistry:
             limits or Limits(), self.files, node.clock, node
         )
         self.backups = Backups()
-        self.metrics = MetricSources()
+        self.metrics = MetricCollectors()
 
         if sites is not None:
             self.metrics.add(sites.metrics)
