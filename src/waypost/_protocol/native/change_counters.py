@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
-EPOCH_BYTES: Final = 8
+GENERATION_BYTES: Final = 8
 """The generation differs between nodes, and changes if access may have been lost."""
 COUNTERS: Final = 512
 """The number of counters. They fit in one packet, and few of an agent's services share one."""
@@ -25,11 +25,11 @@ def counter_of(name: str) -> int:
     The position ignores namespaces and sites, so ``team/orders`` and ``orders.b`` share it.
     """
     label = name.rpartition("/")[2].partition(".")[0].lower()
-    return EPOCH_BYTES + crc32(label.encode(errors="replace")) % COUNTERS
+    return GENERATION_BYTES + crc32(label.encode(errors="replace")) % COUNTERS
 
 
 def stamp_of(summary: bytes, counters: Iterable[int]) -> bytes:
     """Return the generation and the counters at the given positions, or b"" without a summary."""
     if not summary:
         return b""
-    return summary[:EPOCH_BYTES] + bytes(map(summary.__getitem__, counters))
+    return summary[:GENERATION_BYTES] + bytes(map(summary.__getitem__, counters))

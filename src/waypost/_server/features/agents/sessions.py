@@ -23,7 +23,7 @@ import msgspec
 from waypost._protocol.check_validation import validate_node
 from waypost._protocol.health_checks import ALIVE, NodeEntry, NodeName, is_live_agent
 from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.change_counters import COUNTERS, EPOCH_BYTES, counter_of
+from waypost._protocol.native.change_counters import COUNTERS, GENERATION_BYTES, counter_of
 from waypost._protocol.native.commands import (
     AddCredential,
     Apply,
@@ -81,7 +81,7 @@ class _ChangeSummary:
     def current(self) -> bytes:
         """Return the summary. The first call starts to maintain it."""
         if not self._summary:
-            self._summary += secrets.token_bytes(EPOCH_BYTES) + bytes(COUNTERS)
+            self._summary += secrets.token_bytes(GENERATION_BYTES) + bytes(COUNTERS)
             observers = self._registry.node.observers
             observers.on_services_changed.append(self._count)
             observers.on_applied.append(self._on_applied)
@@ -98,7 +98,7 @@ class _ChangeSummary:
             self._count(applied.rechecked)
 
         if applied.has_new_access and _may_revoke_access(applied):
-            self._summary[:EPOCH_BYTES] = secrets.token_bytes(EPOCH_BYTES)
+            self._summary[:GENERATION_BYTES] = secrets.token_bytes(GENERATION_BYTES)
 
 
 def _may_revoke_access(applied: Applied) -> bool:
