@@ -95,7 +95,7 @@ class LocalPort:
         except WaypostError as error:
             raise ProxyError("destination_unavailable", str(error)) from None
         assert route is not None, "A host under .waypost is always a service."
-        self._set_traffic_source(route)
+        self._set_counted_unit(route)
         return route
 
     def note_http2(self) -> None:
@@ -103,9 +103,9 @@ class LocalPort:
         self.has_had_request = True
         self._sees_requests = True
         if (route := self.router.routes.get(self.upstream.host)) is not None:
-            self._set_traffic_source(route)
+            self._set_counted_unit(route)
 
-    def _set_traffic_source(self, route: Route) -> None:
+    def _set_counted_unit(self, route: Route) -> None:
         """Tell the traffic reports whether the service's counts are of requests or connections."""
         if (traffic := route.service.traffic.reporter) is not None:
             name = route.service.live_view.service
