@@ -21,7 +21,8 @@ from waypost._server.cluster.engine_factory import (
 )
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster, own_hello
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand, Participant
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.cluster_version import InitialVersion
 from waypost._server.registry.node import Node

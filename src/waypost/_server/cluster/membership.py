@@ -30,7 +30,8 @@ from waypost._server.cluster.leadership import (
 )
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import TrustedNodes
-from waypost._server.engine.etcd.on_demand import ANYWAY, EtcdOnDemand
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.participant import ANYWAY
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport.peer_frames import PeerHello

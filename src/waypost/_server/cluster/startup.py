@@ -52,7 +52,8 @@ from waypost._server.cluster.node_config import NodeConfig, validate_config
 from waypost._server.cluster.peer_health import missing_members
 from waypost._server.cluster.peer_nodes import Cluster, own_hello
 from waypost._server.cluster.second_registry import ClaimGuard, claimed_error, is_implicit
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand, Participant
+from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.registry.cluster_version import InitialVersion

@@ -54,7 +54,7 @@ from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import NO_LOCAL_COPY, LogContents
 from waypost._server.engine.etcd.log_setup import LogOpener, clear
 from waypost._server.engine.etcd.node_leases import NodeLeases
-from waypost._server.engine.etcd.on_demand import ANYWAY, Participant
+from waypost._server.engine.etcd.participant import ANYWAY, Participant
 from waypost._server.engine.etcd.preflight import preflight, require_compatible, require_private
 from waypost._server.engine.etcd.recovery import log_loss
 from waypost._server.engine.etcd.registry_setup import require_usable_prefix

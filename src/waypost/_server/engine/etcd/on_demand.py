@@ -1,37 +1,21 @@
-"""Delay importing the etcd engine until a node needs it, and define what it needs before that.
+"""Delay importing the etcd engine until a node needs it.
 
 Every member must be able to switch to that engine while it runs, but most members never do.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
-import msgspec
-
-from waypost._consensus.core.contract import Boot, Core, Nid, Ns
+from waypost._consensus.core.contract import Boot, Core, Ns
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
+from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.etcd_client.settings import EtcdSettings
-from waypost._server.registry.node import Node
 from waypost._server.runtime.imports import import_in_thread
-from waypost._server.transport.peer_frames import PeerHello
 
 if TYPE_CHECKING:
     from waypost._server.engine.etcd.epoch_connection import EtcdEpoch, EtcdLogs
-
-ANYWAY: Final = "anyway"
-"""The name of the epoch setting that permits an etcd without authentication."""
-
-
-class Participant(msgspec.Struct, frozen=True):
-    """The local node's identity in an etcd epoch."""
-
-    nid: Nid
-    """The member id that the core uses. A diskless node is not in the epoch, so it borrows one."""
-    node: Node
-    hello: PeerHello
-    """The node's identity toward its peers, which has the node's own id."""
 
 
 class EtcdOnDemand:

@@ -1,0 +1,22 @@
+"""The definitions that a node needs even if it never loads the etcd engine."""
+
+from typing import Final
+
+import msgspec
+
+from waypost._consensus.core.contract import Nid
+from waypost._server.registry.node import Node
+from waypost._server.transport.peer_frames import PeerHello
+
+ANYWAY: Final = "anyway"
+"""The name of the epoch setting that permits an etcd without authentication."""
+
+
+class Participant(msgspec.Struct, frozen=True):
+    """The local node's identity in an etcd epoch."""
+
+    nid: Nid
+    """The member id that the core uses. A diskless node is not in the epoch, so it borrows one."""
+    node: Node
+    hello: PeerHello
+    """The node's identity toward its peers, which has the node's own id."""
