@@ -42,81 +42,6 @@ _ID_BYTES: Final = 8
 """Enough that the records of two clusters never have the same id."""
 
 
-def bounded(record: ApplicationRecord) -> ApplicationRecord:
-    """Forget the oldest facts, halving the length of the histories until the record fits."""
-    count = _HISTORY_MAX
-    while True:
-        shortened = _with_history(record, count)
-        if count == 1 or len(msgspec.msgpack.encode(shortened)) <= RECORD_BYTES_MAX:
-            return shortened
-        count //= 2
-
-
-def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
-    """Return a record whose histories of releases and versions have at most ``count`` items."""
-    # Failed attempts must not push out the releases to which a team can go back.
-    accepted = [release for release in record.releases if release.is_accepted][-count:]
-    failed = [release for release in record.releases if not release.is_accepted][-count:]
-    folders = {release.folder for release in (*accepted, *failed)}
-
-    rejections = {name: versions[-_REJECTIONS_MAX:] for name, versions in record.rejections.items()}
-    return replace(
-        record,
-        releases=(*accepted, *failed),
-        unfinished=record.unfinished[-count:],
-        programs=_shortened_programs(record, count),
-        successes=_shortened_successes(record, folders, count),
-        rejections=_latest(rejections, _NAMES_MAX),
-    )
-
-
-def _shortened_programs(record: ApplicationRecord, count: int) -> dict[str, RecordedProgram]:
-    """Return the deployed programs and the latest removed ones, with ``count`` versions each.
-
-    A program's ``retired`` machines may still have it installed, but must not run it. A removed
-    program is remembered only for their sake, and is dropped if it has none.
-    """
-    deployed = dict[str, RecordedProgram]()
-    removed = dict[str, RecordedProgram]()
-    for name, program in record.programs.items():
-        retired = _latest(program.retired, _NAMES_MAX)
-        shortened = replace(program, retired=retired, history=program.history[-count:])
-
-        is_running = bool(program.machines)
-        has_stored_files = bool(program.data or program.volumes)
-        if is_running or has_stored_files:
-            deployed[name] = shortened
-        elif retired:
-            removed[name] = shortened
-
-    return deployed | _latest(removed, _NAMES_MAX)
-
-
-def _shortened_successes(
-    record: ApplicationRecord, folders: set[str], count: int
-) -> dict[str, dict[str, tuple[str, ...]]]:
-    """Return each job's successes in some folders, and those of its latest ``count`` versions."""
-    successes = dict[str, dict[str, tuple[str, ...]]]()
-    for name, machines_by_key in record.successes.items():
-        of_folders = {key: machines for key, machines in machines_by_key.items() if key in folders}
-        of_versions = {
-            key: machines for key, machines in machines_by_key.items() if not _is_folder(key)
-        }
-        if of_folders or of_versions:
-            successes[name] = of_folders | _latest(of_versions, count)
-
-    return _latest(successes, _JOBS_MAX)
-
-
-def _is_folder(key: str) -> bool:
-    """Return True if the key of a success is the absolute path of a folder, and not a version."""
-    return key[0] == "/"
-
-
-def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:
-    return dict(list(values.items())[-count:])
-
-
 class Attempt(NamedTuple):
     """The release folder of this deploy, and how it relates to the earlier deploys."""
 
@@ -344,3 +269,81 @@ def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
         if is_newer:
             return True
     return False
+
+
+# Keeping the record small
+
+
+def bounded(record: ApplicationRecord) -> ApplicationRecord:
+    """Forget the oldest facts, halving the length of the histories until the record fits."""
+    count = _HISTORY_MAX
+    while True:
+        shortened = _with_history(record, count)
+        if count == 1 or len(msgspec.msgpack.encode(shortened)) <= RECORD_BYTES_MAX:
+            return shortened
+        count //= 2
+
+
+def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
+    """Return a record whose histories of releases and versions have at most ``count`` items."""
+    # Failed attempts must not push out the releases to which a team can go back.
+    accepted = [release for release in record.releases if release.is_accepted][-count:]
+    failed = [release for release in record.releases if not release.is_accepted][-count:]
+    folders = {release.folder for release in (*accepted, *failed)}
+
+    rejections = {name: versions[-_REJECTIONS_MAX:] for name, versions in record.rejections.items()}
+    return replace(
+        record,
+        releases=(*accepted, *failed),
+        unfinished=record.unfinished[-count:],
+        programs=_shortened_programs(record, count),
+        successes=_shortened_successes(record, folders, count),
+        rejections=_latest(rejections, _NAMES_MAX),
+    )
+
+
+def _shortened_programs(record: ApplicationRecord, count: int) -> dict[str, RecordedProgram]:
+    """Return the deployed programs and the latest removed ones, with ``count`` versions each.
+
+    A program's ``retired`` machines may still have it installed, but must not run it. A removed
+    program is remembered only for their sake, and is dropped if it has none.
+    """
+    deployed = dict[str, RecordedProgram]()
+    removed = dict[str, RecordedProgram]()
+    for name, program in record.programs.items():
+        retired = _latest(program.retired, _NAMES_MAX)
+        shortened = replace(program, retired=retired, history=program.history[-count:])
+
+        is_running = bool(program.machines)
+        has_stored_files = bool(program.data or program.volumes)
+        if is_running or has_stored_files:
+            deployed[name] = shortened
+        elif retired:
+            removed[name] = shortened
+
+    return deployed | _latest(removed, _NAMES_MAX)
+
+
+def _shortened_successes(
+    record: ApplicationRecord, folders: set[str], count: int
+) -> dict[str, dict[str, tuple[str, ...]]]:
+    """Return each job's successes in some folders, and those of its latest ``count`` versions."""
+    successes = dict[str, dict[str, tuple[str, ...]]]()
+    for name, machines_by_key in record.successes.items():
+        of_folders = {key: machines for key, machines in machines_by_key.items() if key in folders}
+        of_versions = {
+            key: machines for key, machines in machines_by_key.items() if not _is_folder(key)
+        }
+        if of_folders or of_versions:
+            successes[name] = of_folders | _latest(of_versions, count)
+
+    return _latest(successes, _JOBS_MAX)
+
+
+def _is_folder(key: str) -> bool:
+    """Return True if the key of a success is the absolute path of a folder, and not a version."""
+    return key[0] == "/"
+
+
+def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:
+    return dict(list(values.items())[-count:])
