@@ -13,6 +13,7 @@ import click
 
 from docgen.reference.markdown import code, fenced, prose, table
 from waypost._cli.main import commands
+from waypost._cli.options import SERVER_DEFAULT
 
 _CONFIGURED = ("waypost serve", "waypost agent")
 """The commands whose options are on the configuration page."""
@@ -24,7 +25,15 @@ def page() -> Iterator[str]:
     """Yield the blocks of the page."""
     common = options_of(command_named("status"))
     yield "# Command line"
-    yield from _description(commands)
+    yield (
+        "Commands connect to the registry given by `--server` or `$WAYPOST`, or to "
+        f"`{SERVER_DEFAULT}` by default. They print tables on a terminal and JSON when the output "
+        "is piped."
+    )
+    yield (
+        "Exit codes: 0 success, 1 unknown service or instance, 2 no usable instance, 3 registry "
+        "unavailable, 4 request rejected, 64 usage error. Each command's section has its own codes."
+    )
     yield "`waypost --version` prints the version, and every command accepts `--help`."
     yield table(
         ("Command", "Purpose"),

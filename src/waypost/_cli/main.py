@@ -30,38 +30,42 @@ from waypost.errors import WaypostError, did_you_mean, redacted
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
-GROUPS: Final = {
-    "Get started": {
+_FIRST_COMMANDS: Final = {
+    "Use the registry": {
+        "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
+        "run": Command("run.command:run", "Run a program that serves or calls services."),
+        "demo": Command("demo:demo", "Run a failover demo with live traffic.", needs_server=True),
+    },
+    "Run an application": {
         "up": Command(
             "up.command:up", "Start a whole application from one file.", needs_server=True
         ),
         "deploy": Command(
             "deploy:deploy", "Release that file on machines with systemd, or roll back."
         ),
-        "ps": Command("ps:ps", "Show what should run on each machine, and what does."),
-        "logs": Command("logs:logs", "Read or follow the logs of deployed programs."),
-        "exec": Command("exec:exec_command", "Run a one-off command as a deployed program."),
-        "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
-        "run": Command("run.command:run", "Run a program that serves or calls services."),
-        "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),
-        "demo": Command("demo:demo", "Run a failover demo with live traffic.", needs_server=True),
-        "ui": Command("ui:ui", "Open the web console in your browser."),
-        "doctor": Command(
-            "doctor.command:doctor", "Check this machine and a cluster for problems."
-        ),
     },
-    "Look at services": {
+}
+"""The commands with which a newcomer starts, by the part of Waypost. ``--help`` describes them.
+
+The modules are relative to this package. The summaries are kept here, so that the help and shell
+completion do not have to import those modules.
+"""
+_EXTENSIONS_TITLE: Final = "Come from another registry (also see 'serve --with')"
+"""The third part, whose commands the extensions declare."""
+_MORE_COMMANDS: Final = {
+    "Services": {
         "list": Command("lists:list_group", "List services, rollouts, identities and more."),
         "describe": Command("describe:describe", "Show everything about one service."),
         "resolve": Command("resolve:resolve", "Look up the instances of a service."),
         "watch": Command("watch:watch", "Watch a service, or all services, for changes."),
         "history": Command("history:history", "Show recent changes and their causes."),
-    },
-    "Register and steer services": {
         "register": Command("run.register:register", "Register an address as an instance."),
         "deregister": Command(
             "instance_state:deregister", "Remove an instance, a retired service or a machine."
         ),
+    },
+    "Traffic": {
+        "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),
         "drain": Command(
             "instance_state:drain", "Take an instance or a host out of service, or return it."
         ),
@@ -73,12 +77,15 @@ GROUPS: Final = {
         "ready": Command("ready:ready", "Wait until a version is healthy and accepted."),
         "report": Command("report.command:report", "Report the traffic in a gateway's access log."),
     },
-    "Keep the configuration in files": {
+    "Applications": {
+        "ps": Command("ps:ps", "Show what should run on each machine, and what does."),
+        "logs": Command("logs:logs", "Read or follow the logs of deployed programs."),
+        "exec": Command("exec:exec_command", "Run a one-off command as a deployed program."),
         "diff": Command("apply:diff", "Show what 'apply' would change."),
         "apply": Command("apply:apply", "Apply a configuration from TOML files."),
         "export": Command("apply:export", "Print the configuration as TOML."),
     },
-    "Control access": {
+    "Access": {
         "whoami": Command("whoami:whoami", "Show your identity, permissions and namespace."),
         "allow": Command("allow:allow", "Create an identity and print its token."),
         "rotate": Command("allow:rotate", "Issue a new token for an identity."),
@@ -89,19 +96,19 @@ GROUPS: Final = {
         "ca": Command("ca:ca", "Print the CA certificate for HTTPS clients."),
         "audit": Command("audit:audit", "Show the audit log."),
     },
-    "Run the registry": {
+    "Registry": {
         "status": Command("status:status", "Show the problems of the registry and its services."),
+        "ui": Command("ui:ui", "Open the web console in your browser."),
+        "doctor": Command(
+            "doctor.command:doctor", "Check this machine and a cluster for problems."
+        ),
         "cluster": Command("cluster:cluster", "Inspect and change the cluster membership."),
         "snapshot": Command(
             "snapshot:snapshot", "Save, inspect and restore backups.", needs_server=True
         ),
     },
 }
-"""The subcommands of the core, in the groups and the order of ``--help``.
-
-Their modules are relative to this package. The summaries are kept here, so that ``--help`` does not
-have to import those modules.
-"""
+"""The other commands, by topic. ``--help`` only names them, so that it fits on one screen."""
 _GC_YOUNG: Final = 2_000
 """The garbage collector's threshold for the youngest generation.
 
@@ -120,49 +127,57 @@ _REMEDIES: Final = {
 
 
 @cache
-def command_groups() -> dict[str, dict[str, Command]]:
-    """Return all subcommands with absolute modules, including those of the extensions."""
-    groups: dict[str, dict[str, Command]] = {}
-    for title, group in GROUPS.items():
-        groups[title] = {
-            name: command._replace(target=f"{__package__}.{command.target}")
-            for name, command in group.items()
+def _command_groups() -> dict[str, dict[str, Command]]:
+    """Return all subcommands with absolute modules, in the groups and the order of the help."""
+
+    def in_this_package(groups: dict[str, dict[str, Command]]) -> dict[str, dict[str, Command]]:
+        return {
+            title: {
+                name: command._replace(target=f"{__package__}.{command.target}")
+                for name, command in group.items()
+            }
+            for title, group in groups.items()
         }
 
-    extension_commands: dict[str, Command] = {}
+    groups = in_this_package(_FIRST_COMMANDS)
     for extension_name, extension in extensions().items():
         for name, command in extension.commands.items():
             target = absolute(extension_name, command.target)
-            extension_commands[name] = command._replace(target=target)
-
-    if extension_commands:
-        groups["Connect other systems"] = extension_commands
-    return groups
+            groups.setdefault(_EXTENSIONS_TITLE, {})[name] = command._replace(target=target)
+    return groups | in_this_package(_MORE_COMMANDS)
 
 
 def declared_commands() -> dict[str, Command]:
     """Return all subcommands by name, in the order of the help."""
     by_name: dict[str, Command] = {}
-    for group in command_groups().values():
+    for group in _command_groups().values():
         by_name.update(group)
     return by_name
 
 
-class LazyCommands(click.Group):
+class _LazyCommands(click.Group):
     """A command group that imports its subcommands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
-        """Return the subcommand names in the order of the help."""
         return list(declared_commands())
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write only the commands, because the usage line names both options."""
+        self.format_commands(ctx, formatter)
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:  # noqa: ARG002
-        """Write one section of the help for each group."""
         width = max(map(len, declared_commands()))
-        for title, group in command_groups().items():
-            with formatter.section(title):
-                formatter.write_dl(
-                    [(name.ljust(width), _summary(command)) for name, command in group.items()]
-                )
+        for title, group in _command_groups().items():
+            if title not in _MORE_COMMANDS:
+                with formatter.section(title):
+                    formatter.write_dl(
+                        [(name.ljust(width), _summary(command)) for name, command in group.items()]
+                    )
+
+        with formatter.section("More commands (see 'waypost COMMAND --help')"):
+            formatter.write_dl(
+                [(topic.ljust(width), ", ".join(group)) for topic, group in _MORE_COMMANDS.items()]
+            )
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
         """Complete an option or the name of a subcommand, without importing any."""
@@ -232,7 +247,8 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
 
 
 @click.command(
-    cls=LazyCommands,
+    cls=_LazyCommands,
+    options_metavar="[--version] [--help]",
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.option(
@@ -244,17 +260,7 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
     help="Show the version and exit.",
 )
 def commands() -> None:
-    """Waypost is a service registry with which services call each other by name, with load
-    balancing and retries, mutual TLS and automatic rollbacks.
-
-    Commands connect to the registry given by --server or $WAYPOST, or to 127.0.0.1:8300 by default.
-    They print tables on a terminal and JSON when the output is piped.
-
-    \b
-    Exit codes: 0 success, 1 unknown service or instance, 2 no usable instance,
-    3 registry unavailable, 4 request rejected, 64 usage error.
-    Run 'waypost COMMAND --help' for command-specific exit codes.
-    """
+    """Waypost is a service registry. You can start with any of its three parts."""
     _resume_gc()  # Click calls this function after it has imported the subcommand.
     warn_of_misspelled_variables()
 

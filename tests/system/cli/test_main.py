@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +12,7 @@ import pytest
 
 from tests.support.processes import Cli, NodeProcess
 from waypost import __version__
-from waypost._cli.main import command_groups, commands, declared_commands
+from waypost._cli.main import commands, declared_commands
 
 COMMANDS = declared_commands()
 HEAVY = ("asyncio", "httptools", "starlette", "httpx2", "rich", "uvloop", "msgspec")
@@ -69,8 +70,27 @@ def test_help_lists_every_command(cli: Cli) -> None:
     result = cli.run("--help")
 
     assert result.code == 0
-    assert [title for title in command_groups() if f"\n{title}:\n" not in result.out] == []
-    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set()
+    assert [
+        name for name in COMMANDS if not re.search(rf"(  |, ){name}(  |,|\n)", result.out)
+    ] == []
+
+
+def test_help_shows_the_three_parts_on_one_screen() -> None:
+    root = click.Context(commands, info_name="waypost", terminal_width=78)
+    lines = commands.get_help(root).splitlines()
+    titles = [line.partition(" (")[0].rstrip(":") for line in lines if line.endswith(":")]
+
+    assert titles[:3] == ["Use the registry", "Run an application", "Come from another registry"]
+    assert len(lines) <= 24
+    assert max(map(len, lines)) <= 80
+
+
+def test_help_of_serve_begins_with_the_everyday_options(cli: Cli) -> None:
+    first_section = cli.run("serve", "--help").out.split("\nOptions:\n")[1].split("\n\n")[0]
+    options = re.findall(r"^  (?:-\w, )?(--[\w-]+)", first_section, re.MULTILINE)
+
+    assert {"--host", "--port", "--data-dir", "--install", "--join", "--with"} <= set(options)
+    assert len(options) <= 12
 
 
 @pytest.mark.parametrize(("group", "command"), [((), "serve"), (("cluster",), "status")])

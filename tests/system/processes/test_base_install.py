@@ -107,15 +107,18 @@ def test_help_lists_every_command(base: BaseInstall) -> None:
     result = base.run("--help")
 
     assert result.code == 0, result
-    assert {name for name in COMMANDS if f"\n  {name} " not in result.out} == set()
+    assert set(COMMANDS) <= set(result.out.replace(",", " ").split())
 
 
 def test_help_marks_server_commands(unix: BaseInstall) -> None:
     base_help, full_help = (" ".join(each.run("--help").out.split()) for each in (unix, unix.cli))
 
-    assert base_help.count(" Requires waypost[server].") == len(SERVER_COMMANDS)
+    # The last section only names its commands.
+    described = [name for name in SERVER_COMMANDS if f"\n  {name} " in unix.run("--help").out]
+    assert "serve" in described
+    assert base_help.count(" Requires waypost[server].") == len(described)
     base_commands, full_commands = (
-        each.split("Get started:")[1] for each in (base_help, full_help)
+        each.split("Use the registry:")[1] for each in (base_help, full_help)
     )
     assert base_commands.replace(" Requires waypost[server].", "") == full_commands
 

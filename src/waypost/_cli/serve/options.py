@@ -307,17 +307,17 @@ API_OPTIONS: Final = (
     ),
 )
 _HELP_GROUPS: Final = {
-    "Addresses": "--host --port --http-port --advertise --public-name --proxy-from",
-    "Data": "--data-dir --backup-dir --backup-every --accept-data-loss --shut-out",
-    "Cluster": "--name --cluster --join --learner --engine",
+    "Cluster": "--name --cluster --learner --engine",
+    "Backups and repair": "--backup-dir --backup-every --accept-data-loss --shut-out",
+    "Addresses and APIs": "--advertise --public-name --proxy-from --without",
     "Security": "--secret-file --secured --insecure --https-port --tls-cert --tls-key",
     "Health and limits": "--silent-hold --check-allow --check-scripts --limit --keys-max",
     "DNS": "--dns-port --dns-ttl --dns-forward --domain",
     "Other sites": "--datacenter --site",
     "Your own etcd": "--etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user "
     "--etcd-password-file",
-    "Other APIs": "--with --without",
 }
+"""The options under each heading of the help. The everyday options have none, and come first."""
 _EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
     name: _extensions.load(name, api.options)
     for name, api in _extensions.apis().items()
