@@ -5,16 +5,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from waypost._cli.serve import log
+from waypost._cli import stderr_log
 
 
 def test_repeated_traceback_is_logged_once_per_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     lines: list[str] = []
-    monkeypatch.setattr(log, "write_now", lambda line: lines.append(line) is None)
+    monkeypatch.setattr(stderr_log, "write_now", lambda line: lines.append(line) is None)
     now_s = 0.0
-    monkeypatch.setattr(log, "time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr(stderr_log, "time", SimpleNamespace(monotonic=lambda: now_s))
     logger = logging.Logger("test")  # noqa: LOG001
-    logger.addHandler(log.Unhindered())
+    logger.addHandler(stderr_log.Unhindered())
 
     def fail(error: Exception) -> None:
         try:
@@ -25,7 +25,7 @@ def test_repeated_traceback_is_logged_once_per_interval(monkeypatch: pytest.Monk
     for number in range(5):
         fail(KeyError(number))
     fail(ValueError())
-    now_s += log.TRACEBACK_EVERY_S
+    now_s += stderr_log.TRACEBACK_EVERY_S
     fail(KeyError())
 
     assert ["KeyError" in line for line in lines] == [True, False, True]

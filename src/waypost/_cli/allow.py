@@ -20,7 +20,7 @@ import click
 import msgspec
 
 from waypost._cli import exits, output
-from waypost._cli.client_calls import run
+from waypost._cli.client_commands import run
 from waypost._cli.options import (
     anyway_option,
     duration,

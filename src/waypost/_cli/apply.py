@@ -29,7 +29,7 @@ from waypost._application.files import (
 )
 from waypost._application.tables import TABLES, values_of
 from waypost._cli import exits, output
-from waypost._cli.client_calls import default_namespace, run
+from waypost._cli.client_commands import default_namespace, run
 from waypost._cli.options import (
     anyway_option,
     is_json_chosen,

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.client_calls import run
+from waypost._cli.client_commands import run
 from waypost._cli.options import duration, json_option, server_option
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._os.terminal import visible_json

@@ -2,7 +2,7 @@
 
 import click
 
-from waypost._cli.client_calls import run
+from waypost._cli.client_commands import run
 from waypost._cli.options import server_option
 from waypost._client.admin import read_certificate
 from waypost.errors import Invalid

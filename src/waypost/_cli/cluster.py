@@ -16,7 +16,7 @@ import msgspec
 
 from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for
-from waypost._cli.client_calls import run
+from waypost._cli.client_commands import run
 from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
 from waypost._cli.options import (
     Word,

@@ -18,7 +18,7 @@ import msgspec
 import waypost
 from waypost._application.entries import calls_text
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_commands import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text

@@ -10,7 +10,7 @@ import msgspec
 import waypost
 from waypost._application.entries import calls_text
 from waypost._cli import output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_commands import client_command
 from waypost._cli.options import parse_local_time
 from waypost._client.registry import core_of
 from waypost._net.host_port import join_host_port

@@ -5,7 +5,7 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import run
+from waypost._cli.client_commands import run
 from waypost._cli.options import json_option, namespace_option, server_option
 from waypost._client.admin import request_protection
 from waypost._client.registry import core_of

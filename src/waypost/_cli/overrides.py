@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.client_commands import client_command, in_namespace
 from waypost._cli.options import distinct_keys, pair
 from waypost._client.registry import core_of
 from waypost._os.terminal import warn

@@ -59,8 +59,8 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     """
     import asyncio
 
-    from waypost._cli.client_log import log_events, log_warnings
     from waypost._cli.output import print_event
+    from waypost._cli.stderr_log import log_events, log_warnings
     from waypost._client.settings.options import connect_options
     from waypost._os import signals
     from waypost._os.systemd import notify_systemd

@@ -7,7 +7,7 @@ import msgspec
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_commands import client_command
 from waypost._client.registry import core_of
 from waypost._os.terminal import warn
 from waypost._protocol.native.applications import environment_of

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_commands import client_command
 from waypost._cli.options import duration
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of

@@ -9,7 +9,7 @@ import waypost
 from waypost._balance.pool import ServicePool
 from waypost._balance.refusal import why_none
 from waypost._cli import output
-from waypost._cli.client_calls import client_command
+from waypost._cli.client_commands import client_command
 from waypost._cli.options import Word, distinct_keys, pair
 from waypost._client.registry import core_of
 from waypost._os.rng import random

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.client_commands import client_command, in_namespace
 from waypost._cli.default_group import DefaultGroup
 from waypost._cli.options import duration, is_json_chosen, with_options
 from waypost._cli.output import styled

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.client_calls import report_failure
+from waypost._cli.client_commands import report_failure
 from waypost._cli.options import json_option, server_option
 from waypost._cli.output import echo
 from waypost._client.admin import read_backup

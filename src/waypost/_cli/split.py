@@ -11,7 +11,7 @@ import msgspec
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import client_command, in_namespace
+from waypost._cli.client_commands import client_command, in_namespace
 from waypost._cli.output import echo
 from waypost._client.registry import core_of
 from waypost._os.terminal import warn

@@ -9,7 +9,7 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command, shown_server
+from waypost._cli.client_commands import client_command, shown_server
 from waypost._cli.output import echo
 from waypost._client.registry import core_of
 from waypost._os.terminal import visible

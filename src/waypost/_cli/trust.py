@@ -9,7 +9,7 @@ import msgspec
 
 from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for, grant_options, require_namespace_option
-from waypost._cli.client_calls import run
+from waypost._cli.client_commands import run
 from waypost._cli.options import anyway_option, duration, json_option, pair, server_option
 from waypost._cli.output import echo
 from waypost._client.admin import request_access

@@ -7,7 +7,7 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import NAMESPACE_SOURCES, client_command, shown_server
+from waypost._cli.client_commands import NAMESPACE_SOURCES, client_command, shown_server
 from waypost._client.registry import core_of
 from waypost._protocol.access.connection_string import is_static, parse_connection_string
 from waypost._protocol.access.identities import OPERATOR, Whoami, grants_text

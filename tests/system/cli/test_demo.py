@@ -15,7 +15,7 @@ from examples.apis.scenario import ClientObservations
 from tests.support.processes import WAYPOST, Cli, is_alive, run_process
 from tests.support.terminal import start_on_terminal
 from tests.support.waiting import TIMEOUT_S, poll_until
-from waypost._cli.demo.ledger import find_violations
+from waypost._cli.demo.cluster_scenario import find_violations
 from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen
 

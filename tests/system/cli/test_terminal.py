@@ -19,7 +19,7 @@ from tests.support.processes import Capture, Cli
 from tests.support.scripted_node import Peer, Responder, scripted
 from waypost._cli import output
 from waypost._cli.output import echo
-from waypost._cli.serve.log import OneLine
+from waypost._cli.stderr_log import OneLine
 from waypost._os.terminal import visible, warn
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._protocol.native import admin_wire, provider_wire, wire

@@ -10,7 +10,7 @@ from waypost._application.files import read_configuration, read_program
 from waypost._application.local_programs import LocalProgram, on_this_machine, outside_addresses
 from waypost._application.programs import FileProgram
 from waypost._cli.up.foreground import Foreground
-from waypost._cli.up.selection import Selection, select
+from waypost._cli.up.plan import Selection, select
 from waypost.errors import Invalid
 
 DATABASE = 'upstreams.DB = "${URL:-postgresql://app:$PASSWORD@db.waypost/shop}"'

@@ -10,10 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.waiting import poll_until
-from waypost._cli.report import line_reader, log_counts
-from waypost._cli.report.formats import LogParser
+from waypost._cli.report import access_log, line_reader
+from waypost._cli.report.access_log import LogCounts, LogParser
 from waypost._cli.report.line_reader import LineReader
-from waypost._cli.report.log_counts import LogCounts
 from waypost._protocol.reports.attempts import decode_attempt_report
 from waypost._protocol.reports.traffic import bucket_of
 
@@ -107,7 +106,7 @@ def test_only_recent_valid_lines_are_reported() -> None:
 
 
 def test_counters_are_bounded_and_reports_are_split(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_counts, "COUNTERS_MAX", 1_500)
+    monkeypatch.setattr(access_log, "COUNTERS_MAX", 1_500)
     counts = LogCounts(NOW_S)
     counts.add(encoded(*(NGINX | {"upstream_addr": f"a:{n}"} for n in range(1_600))), NOW_S)
 

@@ -17,7 +17,7 @@ from tests.support.nodes import LocalServer
 from tests.support.paths import ROOT
 from tests.support.secured import connection_string_for
 from waypost._cli.main import run
-from waypost._cli.serve.log import OneLine
+from waypost._cli.stderr_log import OneLine
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.login import _read_jwt
 from waypost._client.settings.options import connect_options

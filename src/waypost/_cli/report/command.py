@@ -15,11 +15,11 @@ import click
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import run
+from waypost._cli.client_commands import run
 from waypost._cli.options import json_option, namespace_option, server_option
+from waypost._cli.report.access_log import AGE_S_MAX, LogCounts
 from waypost._cli.report.line_reader import LineReader
-from waypost._cli.report.log_counts import AGE_S_MAX, LogCounts
-from waypost._cli.serve.log import OneLine, Unhindered, write_now
+from waypost._cli.stderr_log import OneLine, Unhindered, write_now
 from waypost._client.core import ClientCore
 from waypost._client.registry import core_of
 from waypost._os.log_limit import LogLimit

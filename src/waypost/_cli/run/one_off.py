@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from waypost._cli import exits
-from waypost._cli.client_log import log_warnings
 from waypost._cli.proxy import serving
+from waypost._cli.stderr_log import log_warnings
 from waypost._deploy.connection import Connection
 from waypost._deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
 from waypost._deploy.operate.one_off_process import OneOffProcess

@@ -136,7 +136,7 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
     """Start a program that is not an instance. The runs of a file's worker or job are recorded."""
     attach = _fork(invocation, launch, launch.upstream_sockets)
 
-    from waypost._cli.client_log import log_events
+    from waypost._cli.stderr_log import log_events
     from waypost._supervisor.child import follow_unregistered, unguarded
 
     log_events()
@@ -306,7 +306,7 @@ def _run_event_loop(invocation: Invocation, launch: Launch, follower: "_Follower
     """Run ``follower`` until the program ends. Meanwhile, serve the upstreams, if there are any."""
     import asyncio
 
-    from waypost._cli.client_log import log_warnings
+    from waypost._cli.stderr_log import log_warnings
 
     log_warnings(str if invocation.file_entry is None else for_program_in_file)
     if not launch.upstreams:

@@ -20,8 +20,8 @@ import click
 import msgspec
 
 from waypost._cli import exits, output
-from waypost._cli.client_log import log_events
 from waypost._cli.options import is_json_chosen
+from waypost._cli.stderr_log import log_events
 from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Lifecycle
 from waypost._lifecycle.server import Events, Server, announcement
 from waypost._lifecycle.settings import LOOK_S, WARN_S, InstanceSettings

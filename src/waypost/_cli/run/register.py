@@ -30,9 +30,9 @@ def register(name: str, server: str, namespace: str | None, **flags: Any) -> int
     Exit codes: 0 stopped and deregistered, 3 registry unavailable,
     4 request rejected or id taken over by another instance.
     """
-    from waypost._cli.client_calls import run
-    from waypost._cli.client_log import log_warnings
+    from waypost._cli.client_commands import run
     from waypost._cli.run.provider import RegisterCommand
+    from waypost._cli.stderr_log import log_warnings
     from waypost._lifecycle.sockets import open_ready_port
 
     options = validated_flags(flags, has_name=True)

@@ -33,7 +33,6 @@ from waypost._cli.options import PORT, Word, duration, is_given, with_options
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
 from waypost._cli.serve.config import InstallableCommand, configurable
-from waypost._cli.serve.log import log_to_stderr, write_now
 from waypost._cli.serve.options import (
     API_OPTIONS,
     api_arguments,
@@ -41,6 +40,7 @@ from waypost._cli.serve.options import (
     with_extensions,
 )
 from waypost._cli.serve.state_folder import default_data_dir, in_memory_hint, is_about_stored_data
+from waypost._cli.stderr_log import log_to_stderr, write_now
 from waypost._consensus.storage.disk import NO_ROOM
 from waypost._net.event_loop import new_event_loop
 from waypost._net.host_port import join_host_port

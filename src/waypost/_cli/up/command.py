@@ -32,9 +32,9 @@ from waypost._cli.output import echo
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
+from waypost._cli.up.plan import Selection, select
 from waypost._cli.up.registry import DEVELOPER, LocalRegistry
 from waypost._cli.up.replicas import Replica, say
-from waypost._cli.up.selection import Selection, select
 from waypost._cli.up.workspace import Workspace
 from waypost._client.settings import variables
 from waypost._net.free_ports import free_ports

@@ -29,7 +29,7 @@ from waypost._os.supervision import status_of
 
 SHARED_MODULES: Final = (
     "waypost._calls.balancer",
-    "waypost._cli.client_log",
+    "waypost._cli.stderr_log",
     "waypost._supervisor.child",
     "waypost._cli.run.command",
     "waypost._supervisor.mtls",

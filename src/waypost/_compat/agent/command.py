@@ -19,7 +19,7 @@ from waypost._cli.option_rules import Needs, with_rules
 from waypost._cli.options import PORT, address_option
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.secret_output import warn_if_exposed
-from waypost._cli.serve.log import log_to_stderr
+from waypost._cli.stderr_log import log_to_stderr
 from waypost._compat.agent.app import Agent, AgentConfig
 from waypost._net.event_loop import new_event_loop
 from waypost._os import signals

@@ -110,7 +110,7 @@ def sync(
     """
     import asyncio
 
-    from waypost._cli.serve.log import log_to_stderr
+    from waypost._cli.stderr_log import log_to_stderr
     from waypost._compat.sync.backend import open_backend
     from waypost._compat.sync.location import parse_location
     from waypost._compat.sync.loop import Sync

@@ -15,7 +15,7 @@ import click
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import client_command, in_namespace, namespace_notes
+from waypost._cli.client_commands import client_command, in_namespace, namespace_notes
 from waypost._cli.options import duration
 from waypost._cli.overrides import UNDO_DRAIN, hosts_in_namespace, instance_command, undo_of_host
 from waypost._client.registry import core_of
