@@ -45,7 +45,7 @@ print("stopped by its own handler")
 """
 STOPPED_WHILE_BOOTING = """
 import os, signal, time, waypost
-from waypost._lifecycle import ownership as module
+from waypost._lifecycle import election as module
 def stop():
     os.kill(os.getppid(), signal.SIGTERM)
     os.kill(os.getpid(), signal.SIGTERM)

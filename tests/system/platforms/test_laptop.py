@@ -101,7 +101,7 @@ def test_readme_example_works_unchanged(machine: Machine) -> None:
 HOOKED = """
 import ctypes, os, sys, threading, time, waypost
 from starlette.applications import Starlette
-from waypost._lifecycle import ownership as module
+from waypost._lifecycle import election as module
 
 def press_ctrl_c():
     while not os.path.exists("stop"):
