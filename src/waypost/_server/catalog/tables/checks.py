@@ -73,7 +73,7 @@ class CheckTable:
         self.timed_out: dict[ServiceName, dict[InstanceId, bool]] = {}
         """A derived index of the instances that have a check with ``has_timed_out``.
 
-        The inner dicts are used as sets, here and in ``_by_check_id``. Their values are always True.
+        The inner dicts are sets whose values are always True, here and in ``_by_check_id``.
         """
         self._by_check_id: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
         """A derived index from (node, check id) to the instances that have such a check."""
