@@ -2,9 +2,6 @@
 
 Tokens are generated locally and printed once. The registry receives only their hashes, so a token
 cannot be retrieved later.
-
-An identity is a named client of the registry, and its grants are its permissions. The special
-identities in ``WITHOUT_TOKEN`` stand for clients that present no token.
 """
 
 import functools
@@ -53,7 +50,6 @@ MODES: Final = {
     "mixed": "mixed (nodes authenticate each other, but clients do not need a token yet)",
     "enforced": "enforced (every client needs a token)",
 }
-"""The description of each authentication mode of a registry."""
 _GRANT_OPTIONS: Final = {
     "calls": ("SERVICE", "Allow calling this service, which includes resolving it."),
     "register": (
@@ -141,7 +137,7 @@ _token_only = click.option(
 _token_options = with_options(_token_file, output_option, _token_only)
 
 
-class _TokenSource(Enum):
+class _TokenOrigin(Enum):
     """Where the token of an identity comes from in ``waypost allow``."""
 
     GENERATED = auto()
@@ -155,8 +151,6 @@ class _TokenSource(Enum):
 
 
 class _Delivery(msgspec.Struct, frozen=True):
-    """The destination and the format of a new token."""
-
     file: Path | None
     is_token_only: bool
 
@@ -250,10 +244,10 @@ def allow(
 
     if name in WITHOUT_TOKEN:
         token = ""
-        source = _TokenSource.NO_TOKEN
+        origin = _TokenOrigin.NO_TOKEN
     else:
         token = _token_from(token_file)
-        source = _TokenSource.GENERATED if token_file is None else _TokenSource.SUPPLIED
+        origin = _TokenOrigin.GENERATED if token_file is None else _TokenOrigin.SUPPLIED
 
     sha256 = sha256_of(token) if token else b""
     lifetime_ms = round((expires or 0) * 1000)  # With 0, the token never expires.
@@ -263,7 +257,7 @@ def allow(
 
     delivery = _Delivery(file=file, is_token_only=token_only)
     return run(
-        _allow(server, request, token, source, delivery),
+        _allow(server, request, token, origin, delivery),
         f"{'change' if replace else 'create'} the identity {name}",
         server,
     )
@@ -330,7 +324,6 @@ def revoke(name: str, yes: bool, server: str) -> int | None:
 
 
 def _token_from(file: Path | None) -> str:
-    """Return the token in ``file``, or generate one if there is no file."""
     if file is None:
         return token_of(secrets.token_bytes(SECRET_BYTES))
 
@@ -385,24 +378,19 @@ async def _add(server: str, name: str, more: Grants) -> int:
 
 
 async def _allow(
-    server: str, request: AccessRequest, token: str, source: _TokenSource, delivery: _Delivery
+    server: str, request: AccessRequest, token: str, origin: _TokenOrigin, delivery: _Delivery
 ) -> int:
     """Create or change an identity, and deliver its token if there is one to deliver.
 
-    Args:
-        server: The registry's connection string.
-        request: The request, with the hash of ``token``.
-        token: The token, or "" for a special identity that has none.
-        source: Where ``token`` comes from.
-        delivery: Where and how to output the token.
+    ``request`` has the hash of ``token``, which is "" for a special identity that has none.
     """
     existing = (await request_access(server, AccessRequest("list", request.name))).identities
     if request.replaces and existing:
         require_namespace_option(existing[0].grants)
 
-    if source is _TokenSource.GENERATED and existing:
+    if origin is _TokenOrigin.GENERATED and existing:
         # Clients may be using the identity's tokens, so do not replace them with the generated one.
-        source = _TokenSource.KEPT
+        origin = _TokenOrigin.KEPT
         request = msgspec.structs.replace(request, sha256=b"")
         if delivery.file is not None and not delivery.file.exists():
             raise Rejected(
@@ -418,12 +406,12 @@ async def _allow(
 
     # A user who supplied the token has it already, so output it only on request.
     is_requested = delivery.file is not None or delivery.is_token_only
-    if source is _TokenSource.GENERATED or (source is _TokenSource.SUPPLIED and is_requested):
+    if origin is _TokenOrigin.GENERATED or (origin is _TokenOrigin.SUPPLIED and is_requested):
         _deliver_token(request.name, token, server, state, delivery)
         if delivery.file and output.is_for_people():
             echo(f"Identity {request.name} may {grants_text(request.grants)}.")
     else:
-        _report_without_token(server, request, state, source, delivery)
+        _report_without_token(server, request, state, origin, delivery)
     return exits.OK
 
 
@@ -438,17 +426,17 @@ def _report_without_token(
     server: str,
     request: AccessRequest,
     state: AccessState,
-    source: _TokenSource,
+    origin: _TokenOrigin,
     delivery: _Delivery,
 ) -> None:
     """Print the result of ``waypost allow`` if it has no token to deliver."""
     namespace = request.grants.namespace
-    if source is _TokenSource.KEPT:
+    if origin is _TokenOrigin.KEPT:
         # --expires may have changed when the tokens expire, so "unchanged" could be wrong.
         has_lifetime = bool(request.ms)
         tokens = "keep their values" if has_lifetime else "are unchanged"
         hint = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."
-    elif source is _TokenSource.SUPPLIED:
+    elif origin is _TokenOrigin.SUPPLIED:
         # The user already has the token, so print a placeholder in its place.
         example = connection_string_for("TOKEN", server, state, namespace)
         hint = f" Its clients connect with WAYPOST={example}"
@@ -464,7 +452,7 @@ def _report_without_token(
         registry=connection_string_for("", server, state, namespace),
     )
 
-    if source is _TokenSource.KEPT:
+    if origin is _TokenOrigin.KEPT:
         if delivery.file is not None:
             warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
         elif not output.is_for_people() and not is_json_chosen():

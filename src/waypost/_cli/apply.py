@@ -1,11 +1,7 @@
 """The commands ``waypost apply``, ``diff`` and ``export``.
 
-The node compares a file's entries with its catalog (``plan`` in its ``declarations.py``), which
-gives the output of ``diff``. ``apply`` writes one command, for which the catalog plans again and
-makes all changes or none.
-
-An entry is one declared service, worker, job, identity or trust rule. A source is the name under
-which a set of files is applied. It owns its entries, so ``--prune`` removes only those.
+The node compares a file's entries with its catalog, which gives the output of ``diff``. ``apply``
+writes one command, for which the catalog plans again and makes all changes or none.
 
 The commands print text even in a pipe, because CI jobs log it.
 """
@@ -294,7 +290,6 @@ def _only_source(result: ConfigurationResult) -> str | None:
 
 
 def _export_position(change: EntryChange) -> tuple[int, str]:
-    """Return the key that sorts entries by kind, and then by name."""
     section = list(TABLES).index(change.kind)
     if change.kind == "trust":
         return section, ""  # The order of the trust rules is their priority, so it is kept.

@@ -1,4 +1,4 @@
-"""Helpers for commands that connect to a registry.
+"""Runs a command that connects to a registry.
 
 A failure is reported as one line with the attempted action, the registry address and the error.
 """
@@ -38,7 +38,6 @@ NAMESPACE_SOURCES: Final = {
     "connection string": "the connection string",
     "identity": "the identity",
 }
-"""The phrase for each source of a default namespace."""
 
 
 class _OfService(Protocol):

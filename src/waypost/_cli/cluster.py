@@ -1,9 +1,6 @@
 """The ``waypost cluster`` commands, which inspect and reconfigure a running cluster.
 
 Commands that change the membership wait for the change to complete and then print the members.
-
-A learner is a node that receives the log but does not vote. An invite is a token with which one new
-node can join. The fingerprint, at the end of a connection string, identifies the cluster's secret.
 """
 
 import sys

@@ -13,9 +13,9 @@ from typing import Final
 import click
 
 from waypost._cli import exits, output
-from waypost._cli.machine_options import chosen_environment
+from waypost._cli.machine_options import as_machine_option, chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
-from waypost._deploy import connection, requests
+from waypost._deploy import requests
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._deploy.shipping.receiver import Receiver
 from waypost._deploy.shipping.shipment import BuildFailed, Shipment, read_project
@@ -151,7 +151,7 @@ class _Printer:
     metavar="DURATION",
     help="How long a new replica of a service may be unhealthy.",
 )
-@click.option(connection.SERVE_OPTION, "is_machine", is_flag=True, hidden=True)
+@as_machine_option
 @json_option
 def deploy(
     folder: str | None,

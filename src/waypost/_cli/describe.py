@@ -3,8 +3,8 @@
 ``_collect`` reads everything about a service into a ``_Description``, which is then printed as JSON
 or as text. The text consists of facts, each of which is a label with a few lines.
 
-The traffic figures come from the reports of consumers (callers) and providers (instances). Their
-sources say how the calls were observed. The source "tcp" sees only connections, not single calls.
+The ``sources`` of the traffic figures say how the calls were observed. "tcp" sees only connections,
+not single calls.
 """
 
 from collections import Counter
@@ -64,8 +64,6 @@ _HIDDEN: Final = {
 
 
 class _Description(msgspec.Struct, frozen=True):
-    """Everything that the registry reports about one service."""
-
     details: ServiceDetails
     records: list[Record]
     checks: Sequence[CheckState] | None
@@ -408,7 +406,6 @@ def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
 
 
 def _drained_lines(shown: _Description) -> list[str]:
-    """Say for each drained instance whether it still gets calls."""
     last_calls = {last.id: last for last in shown.traffic.last_calls}
     called = {row.id for row in shown.traffic.instances if row.current.sources}
     lines: list[str] = []

@@ -1,10 +1,10 @@
 """The commands that take instances out of service: ``waypost drain`` and ``deregister``.
 
-A drained instance stays registered, but gets no new calls. The registry stores an operator's drain
-as an override of the instance, with ``enabled`` set to False.
+The registry stores an operator's drain as an override of the instance, with ``enabled`` set to
+False.
 
 Draining a host has two parts. Each instance that is registered there gets its own drain. In
-addition, a ``HostDrain`` makes the arrivals, which are the instances that register there later,
+addition, a ``HostDrain`` makes the *arrivals*, which are the instances that register there later,
 start drained. Undoing the drain of a host ends both parts.
 """
 

@@ -54,7 +54,6 @@ PIPE_CLOSED: Final = 141
 
 
 def exit_code_of(error: WaypostError) -> int:
-    """Return the exit code for an error."""
     match error:
         case UnknownService() | UnknownInstance() | UnknownRollout() | UnknownNode():
             return UNKNOWN

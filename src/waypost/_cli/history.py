@@ -108,7 +108,6 @@ def newest_first(page: PastChanges) -> list[PastEvent]:
 
 
 def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> "list[list[str | Text]]":
-    """Format changes as table rows."""
     rows: list[list[str | Text]] = []
     for change in changes:
         if isinstance(change, PastSplit):

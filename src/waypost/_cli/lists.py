@@ -1,10 +1,6 @@
 """The ``waypost list`` command, which has one subcommand for each kind of list.
 
-The lists of services and checks.
-
-The lists of workers and jobs.
-
-The ``waypost list matches`` command, which searches the registry.
+A list that belongs to another command, such as that of the splits, is in that command's module.
 """
 
 from collections.abc import Iterator
@@ -36,7 +32,7 @@ from waypost._protocol.native.wire import Inspect, ServiceSummary
 if TYPE_CHECKING:
     from rich.text import Text
 
-_STYLES: Final = {
+_PROGRAM_STYLES: Final = {
     "running": "green",
     "succeeded": "green",
     "degraded": "yellow",
@@ -44,6 +40,14 @@ _STYLES: Final = {
     "failed": "red",
     "overdue": "red",
 }
+
+
+@click.group("list")
+def list_group() -> None:
+    """List the objects of one kind, or search the registry."""
+
+
+# Services and checks
 
 
 @click.command(short_help="List the services, with their states and traffic.")
@@ -230,6 +234,9 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
     )
 
 
+# Workers and jobs
+
+
 @click.command("workers", short_help="List the declared workers, with their replicas.")
 @client_command("list the workers")
 async def list_workers(registry: "waypost.Registry") -> None:
@@ -238,11 +245,11 @@ async def list_workers(registry: "waypost.Registry") -> None:
     A replica counts while it runs under 'waypost run --file'. The versions and the hosts are those
     of the five latest replicas.
     """
-    workers = await _listed(registry, "worker")
+    workers = await _programs_of_kind(registry, "worker")
     rows = (
         (
             worker.name,
-            output.styled(worker.state, _STYLES.get(worker.state, "")),
+            output.styled(worker.state, _PROGRAM_STYLES.get(worker.state, "")),
             _running_text(worker),
             _of_running(worker, "version"),
             _of_running(worker, "host"),
@@ -254,8 +261,8 @@ async def list_workers(registry: "waypost.Registry") -> None:
         {"workers": workers},
         ("WORKER", "STATE", "RUNNING", "VERSIONS", "HOSTS"),
         rows,
-        *_notes(registry, workers),
-        if_empty=_none_text(registry, "workers"),
+        *_program_notes(registry, workers),
+        if_empty=_no_programs_text(registry, "workers"),
     )
 
 
@@ -266,11 +273,11 @@ async def list_jobs(registry: "waypost.Registry") -> None:
 
     A run is recorded if it uses 'waypost run --file'.
     """
-    jobs = await _listed(registry, "job")
+    jobs = await _programs_of_kind(registry, "job")
     rows = (
         (
             job.name,
-            output.styled(_job_state_text(job), _STYLES.get(job.state, "")),
+            output.styled(_job_state_text(job), _PROGRAM_STYLES.get(job.state, "")),
             str(job.running),
             *_latest_cells(job),
         )
@@ -281,12 +288,12 @@ async def list_jobs(registry: "waypost.Registry") -> None:
         {"jobs": jobs},
         ("JOB", "STATE", "RUNNING", "LATEST RUN", "EXIT CODE", "VERSION", "HOST"),
         rows,
-        *_notes(registry, jobs),
-        if_empty=_none_text(registry, "jobs"),
+        *_program_notes(registry, jobs),
+        if_empty=_no_programs_text(registry, "jobs"),
     )
 
 
-async def _listed(registry: "waypost.Registry", kind: str) -> list[ProgramHealth]:
+async def _programs_of_kind(registry: "waypost.Registry", kind: str) -> list[ProgramHealth]:
     programs = await core_of(registry).programs()
     return [
         program
@@ -320,14 +327,17 @@ def _latest_cells(job: ProgramHealth) -> tuple[str, str, str, str]:
     return output.time_text(run.time_ms), code, run.version or "-", run.host
 
 
-def _notes(registry: "waypost.Registry", programs: list[ProgramHealth]) -> list[str]:
+def _program_notes(registry: "waypost.Registry", programs: list[ProgramHealth]) -> list[str]:
     reasons = [f"{program.name}: {program.why}" for program in programs if program.why]
     return reasons + namespace_notes(registry)
 
 
-def _none_text(registry: "waypost.Registry", table: str) -> str:
+def _no_programs_text(registry: "waypost.Registry", table: str) -> str:
     text = f"No {table} are declared. Add [{table}.NAME] to a file, and run 'waypost apply'."
     return " ".join((text, *namespace_notes(registry)))
+
+
+# The search
 
 
 @click.command("matches", short_help="Search the services, instances, addresses, tags and keys.")
@@ -357,14 +367,14 @@ async def list_matches(registry: "waypost.Registry", text: str, limit: int) -> N
     output.print_list(
         found,
         ("KIND", "NAME", "ID", "ADDRESS", "DETAILS"),
-        _rows(found),
+        _match_rows(found),
         *_omissions(found),
         *notes,
         if_empty=" ".join((f"Nothing that you may read contains {text.strip()!r}.", *notes)),
     )
 
 
-def _rows(found: SearchResults) -> Iterator[tuple[str, str, str, str, str]]:
+def _match_rows(found: SearchResults) -> Iterator[tuple[str, str, str, str, str]]:
     for service in found.services:
         yield "service", service.service, "", "", output.count_text(service.instances, "instance")
     for each in found.instances:
@@ -383,11 +393,6 @@ def _omissions(found: SearchResults) -> Iterator[str]:
     ):
         if shown < count:
             yield f"Showing {shown} of {count} {kind}. Use a longer text, or raise --limit."
-
-
-@click.group("list")
-def list_group() -> None:
-    """List the objects of one kind, or search the registry."""
 
 
 list_group.add_command(services)

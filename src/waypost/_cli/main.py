@@ -1,7 +1,6 @@
-"""The ``waypost`` entry point, which dispatches subcommands and maps errors to exit codes.
+"""The entry point, which imports a subcommand on demand and maps errors to exit codes.
 
-Subcommand modules are imported on demand, and they defer heavy imports (asyncio, rich, the server)
-until they run. This keeps ``--version``, ``--help`` and shell completion fast.
+``--version``, ``--help`` and shell completion import no subcommand, which keeps them fast.
 """
 
 import contextlib
@@ -61,13 +60,13 @@ _MORE_COMMANDS: Final = {
         "history": Command("history:history", "Show recent changes and their causes."),
         "register": Command("run.register:register", "Register an address as an instance."),
         "deregister": Command(
-            "instance_state:deregister", "Remove an instance, a retired service or a machine."
+            "drain_and_deregister:deregister", "Remove an instance, a retired service or a machine."
         ),
     },
     "Traffic": {
         "proxy": Command("proxy:proxy", "Offer services to any program on local ports."),
         "drain": Command(
-            "instance_state:drain", "Take an instance or a host out of service, or return it."
+            "drain_and_deregister:drain", "Take an instance or a host out of service, or return it."
         ),
         "override": Command(
             "overrides:change_override", "Change an instance's weight or metadata, or reset them."
@@ -123,7 +122,6 @@ _REMEDIES: Final = {
     errno.EROFS: "Use a path on a writable file system.",
     errno.ENOSPC: "Free up disk space, or use another path.",
 }
-"""The fix to suggest for each number of an OS error."""
 
 
 @cache
@@ -201,7 +199,6 @@ class _LazyCommands(click.Group):
         return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Return a subcommand, or None if the name is unknown."""
         if (declared := declared_commands().get(cmd_name)) is None:
             return None
 
@@ -265,14 +262,6 @@ def commands() -> None:
     warn_of_misspelled_variables()
 
 
-def _pause_gc() -> None:
-    """Disable the garbage collector until ``_resume_gc`` is called.
-
-    Importing a subcommand creates many objects and no garbage, so collections would only delay it.
-    """
-    gc.disable()
-
-
 def _resume_gc() -> None:
     """Enable the paused garbage collector, but exclude the imported objects from collections."""
     if not gc.isenabled():
@@ -297,7 +286,9 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
 
     gc.set_threshold(_GC_YOUNG)
     if command is commands:
-        _pause_gc()
+        # Importing a subcommand creates many objects and no garbage, so collections would only
+        # delay it. _resume_gc() enables them again.
+        gc.disable()
     code = run(command, name)
 
     gc.freeze()  # A collection at interpreter shutdown would noticeably delay a short command.

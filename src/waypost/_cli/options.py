@@ -46,13 +46,15 @@ class GroupedCommand(click.Command):
     groups: Mapping[str, str] = {}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        records = {option.opts[-1]: option.get_help_record(ctx) for option in self.get_params(ctx)}
-        # Each group takes its options out of `records`, which leaves those without a group.
+        rows_by_name = {
+            option.opts[-1]: option.get_help_record(ctx) for option in self.get_params(ctx)
+        }
+        # Each group takes its options out of `rows_by_name`, which leaves those without a group.
         groups = {
-            title: [records.pop(name) for name in names.split()]
+            title: [rows_by_name.pop(name) for name in names.split()]
             for title, names in self.groups.items()
         }
-        sections = {"Options": list(records.values()), **groups}
+        sections = {"Options": list(rows_by_name.values()), **groups}
 
         for title, rows in sections.items():
             with formatter.section(title):
@@ -63,14 +65,13 @@ class Word(_Choice):
     """A choice parameter that suggests the closest match for an invalid value."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Return the matching choice, or fail with a message that lists the valid choices."""
         try:
             return super().convert(value, param, ctx)
         except click.BadParameter:
             self.fail(none_of(str(value), map(str, self.choices)), param, ctx)
 
     def get_missing_message(self, param: click.Parameter, ctx: click.Context | None = None) -> str:  # noqa: ARG002
-        """Return the hint for a missing value, which lists the valid choices on a single line."""
+        """List the valid choices on a single line, unlike click."""
         return f"Choose from {', '.join(self.choices)}."
 
 
@@ -121,7 +122,6 @@ def with_options(*options: Callable[[_F], _F]) -> Callable[[_F], _F]:
 
 
 def address_option(command: _F) -> _F:
-    """Add the ``--server`` option to a command."""
     return click.option(
         "--server",
         envvar="WAYPOST",
@@ -162,7 +162,6 @@ def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | 
 
 
 def secret_file_option(command: _F) -> _F:
-    """Add the ``--secret-file`` option to a command."""
     return click.option(
         "--secret-file",
         type=click.Path(exists=True, dir_okay=False),
@@ -193,7 +192,7 @@ def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
         server: str, data_dir: Path | None, secret_file: str | None, **others: Any
     ) -> Any:
         if data_dir is not None or not is_given("server"):
-            server = node_connection_string(data_dir) or server
+            server = _node_connection_string(data_dir) or server
         if secret_file is not None:
             server = with_secret(server, secret_file)
 
@@ -210,7 +209,7 @@ def is_given(option: str) -> bool:
     return source is not click.core.ParameterSource.DEFAULT
 
 
-def node_connection_string(data_dir: Path | None) -> str:
+def _node_connection_string(data_dir: Path | None) -> str:
     """Return an admin's connection string from a local node's socket, or "" if none is found."""
     from waypost._net.operator_socket import (
         HAS_OPERATOR_SOCKET,
@@ -253,13 +252,11 @@ def with_secret(server: str, secret_file: str) -> str:
     return connection_text(token, registry.addresses, secret.fingerprint, registry.namespace)
 
 
-def choose_json(context: click.Context, _: click.Parameter, is_chosen: bool) -> None:
-    """Store the value of ``--json`` in the click context."""
+def _choose_json(context: click.Context, _: click.Parameter, is_chosen: bool) -> None:
     context.meta[_JSON] = is_chosen
 
 
 def is_json_chosen() -> bool:
-    """Return True if ``--json`` was passed."""
     context = click.get_current_context(silent=True)
     return context is not None and bool(context.meta.get(_JSON))
 
@@ -270,7 +267,7 @@ def json_option(command: _F) -> _F:
         "--json",
         is_flag=True,
         expose_value=False,
-        callback=choose_json,
+        callback=_choose_json,
         help="Print JSON even on a terminal, and print registry errors as JSON on stderr.",
     )(command)
 

@@ -40,14 +40,14 @@ def command_to_complete(name: str, load: Callable[[], click.Command]) -> click.C
 
     command = load()
     with suppress(OSError):  # Without a cache, completion is only slower.
-        content = _stamps(_sources()), _outline(command)
+        content = _stamps(_imported_files()), _outline(command)
         directory.mkdir(0o700, parents=True, exist_ok=True)
         path.parent.mkdir(0o700, exist_ok=True)
         replace_cache_file(path, json.dumps(content).encode())
     return command
 
 
-def _sources() -> Iterator[str]:
+def _imported_files() -> Iterator[str]:
     """Yield the imported files of Waypost, and their folders, which show a new extension."""
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == "waypost" and module.__file__:
@@ -55,9 +55,9 @@ def _sources() -> Iterator[str]:
             yield from getattr(module, "__path__", ())
 
 
-def _stamps(sources: Iterable[str]) -> dict[str, list[int]]:
-    statuses = {source: os.stat(source) for source in sources}  # noqa: PTH116  (Path is slower)
-    return {source: [status.st_mtime_ns, status.st_size] for source, status in statuses.items()}
+def _stamps(paths: Iterable[str]) -> dict[str, list[int]]:
+    statuses = {path: os.stat(path) for path in paths}  # noqa: PTH116  (Path is slower)
+    return {path: [status.st_mtime_ns, status.st_size] for path, status in statuses.items()}
 
 
 def _outline(command: click.Command) -> _Outline:

@@ -89,7 +89,6 @@ def print_result(as_json: object, *lines: str) -> None:
 
 
 def print_event(words: str, event: str, **details: object) -> None:
-    """Print the change that a command has made."""
     print_result({"event": event, **details}, words)
 
 
@@ -160,7 +159,6 @@ def _write(text: str) -> None:
 
 
 def problem_color(problem: NodeProblem) -> str:
-    """Return the color in which to show a problem."""
     return "red" if problem.is_failure else "yellow"
 
 
@@ -192,17 +190,14 @@ def health_text(record: Record) -> "Text":
 
 
 def status_text(status: Health | CheckStatus) -> "Text":
-    """Return an instance's health or a check's status as colored text."""
     return styled(status, _STYLES[status])
 
 
 def state_text(state: ServiceState) -> "Text":
-    """Return a service's state as colored text."""
     return styled(state, _STATE_STYLES[state])
 
 
 def check_view(state: CheckState) -> dict[str, object]:
-    """Return the JSON form of a health check's result."""
     return {
         "id": state.id,
         "node": state.node,
@@ -219,7 +214,6 @@ def check_output(state: CheckState) -> str:
 
 
 def freshness_text(revision: int, age_ms: int, source: str) -> str:
-    """Format the time, source and revision of a result."""
     as_of = time_text(round(time.time() * 1000) - age_ms)
     return f"as of {as_of}, from {source}, revision {revision}"
 
@@ -239,12 +233,10 @@ def count_text(count: int, noun: str, plural: str = "") -> str:
 
 
 def confirmation_text(watchers: int, unseen: int, unreached: tuple[str, ...]) -> str:
-    """Describe how many watchers confirmed a drain, and which nodes could not be asked.
+    """Describe how many watchers confirmed a drain.
 
-    Args:
-        watchers: The number of clients that watch the service.
-        unseen: The number of those that have not confirmed the drain.
-        unreached: The names of the nodes that could not be asked.
+    ``unseen`` of the ``watchers`` have not confirmed it. ``unreached`` names the nodes that could
+    not be asked.
     """
     confirmed = f"confirmed by {watchers - unseen} of {count_text(watchers, 'watcher')}"
     if unreached:

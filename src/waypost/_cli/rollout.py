@@ -1,9 +1,4 @@
-"""The ``waypost rollout`` commands, which start, follow and control the rollout of a version.
-
-A canary is a new version that gets a limited share of the calls. Each step raises that limit, and
-lasts for at least its hold time. The verdict is the registry's decision to accept or reject the
-canary.
-"""
+"""The ``waypost rollout`` commands, which start, follow and control the rollout of a version."""
 
 import asyncio
 import math
@@ -239,7 +234,6 @@ class _Display:
         self._printed_s = 0.0
 
     def update(self, current: RolloutStatus) -> None:
-        """Show the status of a rollout that is being followed."""
         self._warn_of(current)
         if output.is_for_people():
             from rich.live import Live
@@ -261,7 +255,6 @@ class _Display:
         self._printed_s = time.monotonic()
 
     def finish(self, current: RolloutStatus) -> None:
-        """Show the last status."""
         self.clear()
         if output.is_for_people():
             from rich.console import Console
@@ -277,13 +270,11 @@ class _Display:
         warn(message)
 
     def clear(self) -> None:
-        """Remove the status from the terminal."""
         if self._live is not None:
             self._live.stop()
             self._live = None
 
     def _warn_of(self, current: RolloutStatus) -> None:
-        """Print the warnings of a status that have not been printed yet."""
         # A rollout that has not begun may be waiting for a misspelled version. The stdout of a
         # pipeline is often not logged, so also print to stderr what the rollout is waiting for.
         messages = [current.warning]

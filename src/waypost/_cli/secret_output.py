@@ -73,7 +73,6 @@ def deliver(line: str, file: Path | None, as_json: object = None) -> None:
 
 
 def warn_if_exposed(*files: Path | None) -> None:
-    """Print a warning for each token file that every local user can read."""
     for file in filter(None, files):
         with contextlib.suppress(OSError):  # The file's reader reports a missing file.
             if _is_exposed(file.stat()):

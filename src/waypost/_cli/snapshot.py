@@ -1,8 +1,4 @@
-"""The ``waypost snapshot`` commands, which save, inspect and restore backups.
-
-A snapshot is the registry's state at one index of the log. A data directory holds snapshots and the
-log. An epoch is a period in which the cluster has the same members and the same consensus engine.
-"""
+"""The ``waypost snapshot`` commands, which save, inspect and restore backups."""
 
 import asyncio
 import contextlib

@@ -1,10 +1,8 @@
-"""Node logging, with one line per event on stderr.
+"""The log on stderr of a node, or of another command that keeps running. Each event is one line.
 
-Logging never blocks the node. If stderr is a full pipe, the line is dropped, and the next line that
+``Unhindered`` never blocks. If stderr is a full pipe, the line is dropped, and the next line that
 is written reports the number of dropped lines. Windows cannot report a full pipe, so logging blocks
 there until the pipe is read.
-
-Shows the log of the client library in commands that keep running.
 """
 
 import copy

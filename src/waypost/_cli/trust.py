@@ -1,8 +1,4 @@
-"""The ``waypost trust`` commands, which let workloads log in with a JWT.
-
-A workload is a program whose platform, such as Kubernetes, gives it a JWT. A trust rule names the
-issuer, the audience and the claims that such a JWT must have, and the grants that a login gets.
-"""
+"""The ``waypost trust`` commands, which let workloads log in with their platform's JWT."""
 
 import click
 import msgspec

@@ -3,9 +3,9 @@
 Nothing is simulated. Registries and providers run as separate processes and are killed with
 SIGKILL. Every check is evaluated and every number is measured during the run.
 
-The scenarios are in ``scenario`` and ``cluster_scenario``. They use ``processes`` to manage child
-processes, ``provider`` as the demo service, ``traffic`` and ``ledger`` to generate load, and
-``screen`` for output.
+``run_demo`` gives a scenario (``scenario``, ``cluster_scenario`` or ``playground``) its
+``processes`` and its ``screen``. The scenario starts nodes and providers, calls them with
+``traffic``, and checks what happens.
 """
 
 import sys

@@ -1,13 +1,9 @@
 """The scenario of ``waypost demo cluster``.
 
-All steps run under load. A consumer calls a service that it discovers through the registry, and a
-writer registers instances at a fixed rate. Each step waits for a condition and then checks its
-results.
-
-The writer and watcher that ``waypost demo cluster`` uses to detect lost or repeated writes.
-
-The writer registers new instances at a fixed rate without waiting for earlier writes to complete
-(an open loop). The watcher records every change that it receives.
+All steps run under load. A consumer calls a service that it discovers through the registry. To
+detect lost or repeated writes, a writer registers new instances at a fixed rate without waiting for
+earlier writes (an open loop), and a watcher notes every change that it receives. Each step waits
+for a condition and then checks its results.
 """
 
 import asyncio
@@ -77,7 +73,7 @@ Next steps:
   waypost doctor                                                     Check for problems"""
 
 
-class LedgerWriter:
+class _LedgerWriter:
     """A background writer that records which writes were acknowledged and when."""
 
     def __init__(self, registry: waypost.Registry) -> None:
@@ -102,7 +98,6 @@ class LedgerWriter:
         return len(recent) / span_s
 
     def has_response_since(self, timestamp: float) -> bool:
-        """Return True if a write was acknowledged after ``timestamp``."""
         return bool(self._times) and self._times[-1] > timestamp
 
     def longest_gap_s(self, since: float) -> float:
@@ -135,7 +130,7 @@ class LedgerWriter:
             self._times.append(time.monotonic())
 
 
-class LedgerWatcher:
+class _LedgerWatcher:
     """A background watcher that records the order in which writes arrive."""
 
     def __init__(self, registry: waypost.Registry) -> None:
@@ -148,11 +143,9 @@ class LedgerWatcher:
         await self._task
 
     def has_seen(self, ids: Collection[str]) -> bool:
-        """Return True if the watcher has received a change for every id."""
         return set(ids) <= {id for _, id in self._changes}
 
     def violations(self, acknowledged: Collection[str]) -> str:
-        """Describe any repeated, missing or reordered changes, or return an empty string."""
         return find_violations(self._changes, acknowledged)
 
     async def _follow(self) -> None:
@@ -195,7 +188,7 @@ async def run_cluster_scenario(
         waypost.connect(server, cache_dir=None, timeout=WRITE_S_MAX) as writing,
         waypost.connect(server, cache_dir=None) as watching,
     ):
-        await scenario.go_on(registry, LedgerWriter(writing), LedgerWatcher(watching))
+        await scenario.go_on(registry, _LedgerWriter(writing), _LedgerWatcher(watching))
 
     screen.end(time.monotonic() - began, NEXT)
 
@@ -224,8 +217,8 @@ class _ClusterScenario:
         self._members: dict[str, DemoProcess] = {}
         self._registry: waypost.Registry
         self._traffic: Traffic
-        self._writer: LedgerWriter
-        self._watcher: LedgerWatcher
+        self._writer: _LedgerWriter
+        self._watcher: _LedgerWatcher
 
     async def begin(self) -> None:
         """Start three nodes and wait until they form a cluster."""
@@ -238,7 +231,7 @@ class _ClusterScenario:
         self._screen.measured("Time to form a new three-node cluster", ready)
 
     async def go_on(
-        self, registry: waypost.Registry, writer: LedgerWriter, watcher: LedgerWatcher
+        self, registry: waypost.Registry, writer: _LedgerWriter, watcher: _LedgerWatcher
     ) -> None:
         """Start the providers and the traffic, then run the remaining steps."""
         self._registry = registry

@@ -67,7 +67,6 @@ class DemoProcesses:
         )
 
     def wipe(self, name: str) -> None:
-        """Delete a node's data directory."""
         shutil.rmtree(self._directory / f"data-{name}")
 
     def kill(self, process: DemoProcess) -> None:
@@ -91,7 +90,6 @@ class DemoProcesses:
         return code
 
     def end(self) -> None:
-        """Kill all remaining processes."""
         for process in list(self._running.values()):
             self.kill(process)
 

@@ -107,7 +107,6 @@ class _Scenario:
         self.server = ""
 
     async def begin(self) -> None:
-        """Start the registry."""
         screen = self._screen
         screen.act("1. Start a registry, two providers and a consumer")
         began = time.monotonic()

@@ -48,7 +48,6 @@ class DemoScreen:
         self._console.print(title, style="bold", markup=False)
 
     def narrate(self, text: str) -> None:
-        """Print a progress message."""
         self._console.print(f"  {text}", markup=False)
 
     def check(self, text: str, holds: bool, why_not: str = "") -> None:
@@ -110,12 +109,10 @@ class DemoScreen:
 
 
 def ms_since(began: float) -> str:
-    """Format the time elapsed since ``began`` in milliseconds."""
     return f"{(time.monotonic() - began) * 1000:.0f} ms"
 
 
 def s_since(began: float) -> str:
-    """Format the time elapsed since ``began`` in seconds."""
     return f"{time.monotonic() - began:.1f} s"
 
 

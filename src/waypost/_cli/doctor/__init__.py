@@ -1,5 +1,5 @@
 """The ``waypost doctor`` command.
 
-``command`` has the options and prints the report. ``machine`` checks the local machine and a data
-directory, and ``members`` checks the nodes of a cluster. Each check returns a ``findings.Finding``.
+``command`` chooses the cluster, and prints the ``findings`` of the checks. ``machine`` checks the
+local machine and a data directory, and ``members`` checks the nodes of a cluster.
 """

@@ -1,9 +1,7 @@
-"""The ``waypost doctor`` command, which checks a machine and the health of a cluster.
+"""The options and the report of ``waypost doctor``, and the file of ``--bundle``.
 
-Write the file of ``waypost doctor --bundle``.
-
-The file has one part for each node. The command connects to each node itself, so it needs neither a
-quorum nor working links between the nodes. ``_server.features.diagnostics.bundle`` decides which
+The bundle has one part for each node. The command connects to each node itself, so it needs neither
+a quorum nor working links between the nodes. ``_server.features.diagnostics.bundle`` decides which
 data a part contains.
 """
 
@@ -41,78 +39,10 @@ from waypost._protocol.native import wire
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import Denied, TimedOut, Unauthenticated, WaypostError
 
-RESPONSE_S: Final = 15.0
+_PART_S: Final = 15.0
 """The timeout for a node's part. It is long, because an overloaded node is of most interest."""
 
 _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red"}
-
-
-def write_bundle(file: Path, seeds: Iterable[Address], registry: ConnectionString | None) -> None:
-    """Write the parts of the nodes at ``seeds`` and of all members that those nodes know."""
-    nodes, failures = asyncio.run(_collect(seeds, registry))
-    for name, error in failures.items():
-        if not nodes and isinstance(error, Denied | Unauthenticated):
-            raise error
-        warn(f"The bundle lacks the node {name}. {sentence(error.message)}")
-
-    missing = {name: error.code for name, error in failures.items()}
-    bundle = {
-        "created": datetime.now(UTC),
-        "command": {"version": exact_version(), "python": sys.version, "system": sys.platform},
-        "missing": missing,
-        "nodes": nodes,
-    }
-
-    replace_private(file, msgspec.json.format(msgspec.json.encode(bundle)) + b"\n")
-    output.print_result(
-        {"file": str(file), "nodes": list(nodes), "missing": missing},
-        f"Wrote {file} with {len(nodes)} of {len(nodes) + len(missing)} nodes.",
-    )
-
-
-async def _collect(
-    seeds: Iterable[Address], registry: ConnectionString | None
-) -> tuple[dict[str, Any], dict[str, WaypostError]]:
-    """Return the parts and the errors, by the node's name or else by its address."""
-    nodes: dict[str, Any] = {}
-    errors: dict[Address, WaypostError] = {}
-
-    async def add(address: Address) -> None:
-        try:
-            part = await _fetch(address, registry)
-        except WaypostError as error:
-            errors[address] = error
-        else:
-            nodes[part["status"]["node"]] = part
-
-    await asyncio.gather(*map(add, seeds))
-
-    # The seeds know the other members. Ask those too, except at addresses that have already failed.
-    member_names: dict[Address, str] = {}
-    for part in nodes.values():
-        for member in part["members"]:
-            if member["address"] and member["name"] not in nodes:
-                address = parse_addresses(member["address"])[0]
-                member_names[address] = member["name"]
-    await asyncio.gather(*map(add, member_names.keys() - errors.keys()))
-
-    errors_by_name = {
-        member_names.get(address, str(address)): error for address, error in errors.items()
-    }
-    return nodes, errors_by_name
-
-
-async def _fetch(address: Address, registry: ConnectionString | None) -> Any:
-    connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
-    try:
-        async with asyncio.timeout(RESPONSE_S):
-            body = await connection.request(wire.INSPECT, wire.encode(wire.Inspect("bundle")))
-    except TimeoutError:
-        raise TimedOut(f"It did not respond within {RESPONSE_S:g} s. Check its log.") from None
-    finally:
-        connection.abort("request completed")
-
-    return msgspec.json.decode(wire.decode_bytes(body))
 
 
 @click.command()
@@ -158,7 +88,7 @@ def doctor(
     members, registry = _target(members, data_dir, secret_file)
 
     if bundle is not None:
-        write_bundle(bundle, parse_members(members or SERVER_DEFAULT).values(), registry)
+        _write_bundle(bundle, parse_members(members or SERVER_DEFAULT).values(), registry)
         return exits.OK
 
     findings = [*check_clock(), check_files()]
@@ -174,8 +104,6 @@ def doctor(
 
 
 class _Target(NamedTuple):
-    """The cluster to check."""
-
     members: str | None
     """The nodes to query, in the format of ``--cluster``, or None if no node is known."""
     registry: ConnectionString | None
@@ -212,7 +140,6 @@ def _address_list(addresses: Iterable[Address]) -> str:
 
 
 def _report(findings: list[Finding]) -> int:
-    """Print the findings, and return the exit code."""
     is_bad = any(finding.state == "bad" for finding in findings)
     if output.is_for_people():
         rows = [
@@ -238,3 +165,74 @@ def _default_registry(data_dir: Path | None) -> ConnectionString | None:
         if connection_string:
             return parse_connection_string(connection_string)
     return None
+
+
+# The bundle
+
+
+def _write_bundle(file: Path, seeds: Iterable[Address], registry: ConnectionString | None) -> None:
+    """Write the parts of the nodes at ``seeds`` and of all members that those nodes know."""
+    nodes, failures = asyncio.run(_collect_parts(seeds, registry))
+    for name, error in failures.items():
+        if not nodes and isinstance(error, Denied | Unauthenticated):
+            raise error
+        warn(f"The bundle lacks the node {name}. {sentence(error.message)}")
+
+    missing = {name: error.code for name, error in failures.items()}
+    bundle = {
+        "created": datetime.now(UTC),
+        "command": {"version": exact_version(), "python": sys.version, "system": sys.platform},
+        "missing": missing,
+        "nodes": nodes,
+    }
+
+    replace_private(file, msgspec.json.format(msgspec.json.encode(bundle)) + b"\n")
+    output.print_result(
+        {"file": str(file), "nodes": list(nodes), "missing": missing},
+        f"Wrote {file} with {len(nodes)} of {len(nodes) + len(missing)} nodes.",
+    )
+
+
+async def _collect_parts(
+    seeds: Iterable[Address], registry: ConnectionString | None
+) -> tuple[dict[str, Any], dict[str, WaypostError]]:
+    """Return the parts and the errors, by the node's name or else by its address."""
+    nodes: dict[str, Any] = {}
+    errors: dict[Address, WaypostError] = {}
+
+    async def add(address: Address) -> None:
+        try:
+            part = await _fetch_part(address, registry)
+        except WaypostError as error:
+            errors[address] = error
+        else:
+            nodes[part["status"]["node"]] = part
+
+    await asyncio.gather(*map(add, seeds))
+
+    # The seeds know the other members. Ask those too, except at addresses that have already failed.
+    member_names: dict[Address, str] = {}
+    for part in nodes.values():
+        for member in part["members"]:
+            if member["address"] and member["name"] not in nodes:
+                address = parse_addresses(member["address"])[0]
+                member_names[address] = member["name"]
+    await asyncio.gather(*map(add, member_names.keys() - errors.keys()))
+
+    errors_by_name = {
+        member_names.get(address, str(address)): error for address, error in errors.items()
+    }
+    return nodes, errors_by_name
+
+
+async def _fetch_part(address: Address, registry: ConnectionString | None) -> Any:
+    connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
+    try:
+        async with asyncio.timeout(_PART_S):
+            body = await connection.request(wire.INSPECT, wire.encode(wire.Inspect("bundle")))
+    except TimeoutError:
+        raise TimedOut(f"It did not respond within {_PART_S:g} s. Check its log.") from None
+    finally:
+        connection.abort("request completed")
+
+    return msgspec.json.decode(wire.decode_bytes(body))

@@ -13,12 +13,8 @@ fixed.
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """The result of one check."""
-
     check: str
-    """The name of the check."""
     state: State
     what: str
-    """What the check has found."""
     remedy: str = ""
     """The suggested fix, or empty if there is none."""

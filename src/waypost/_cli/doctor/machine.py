@@ -54,7 +54,6 @@ FILES_POOR: Final = 65_536
 The limit must be high, because each client connection uses one file descriptor.
 """
 _NAPS: Final = 50
-"""The number of sleeps in the test that measures scheduling delays."""
 _NAP_S: Final = 0.005
 """The duration of each sleep in the test that measures scheduling delays.
 

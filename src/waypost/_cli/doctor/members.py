@@ -114,7 +114,6 @@ def _other_members(seen: Sequence[Seen], known: set[str]) -> dict[str, str]:
 
 
 def _security_findings(seen: Sequence[Seen]) -> list[Finding]:
-    """Return the security findings of all members, without repetitions."""
     findings = [finding for node in seen for finding in node.security]
     return list(dict.fromkeys(findings))
 
@@ -209,7 +208,6 @@ async def _check_security(
 
 
 def judge_clock(name: str, ahead_s: float) -> Finding:
-    """Rate the skew between a member's clock and the local clock."""
     check = f"clock of {name}"
     if abs(ahead_s) < CLOCK_POOR_S:
         return Finding(check, "good", "The clock is in sync with this machine.")

@@ -1,11 +1,8 @@
-"""Parse the JSON access logs of Traefik and nginx. The fields of a line decide its format.
+"""Parses the JSON access logs of Traefik and nginx, and counts their attempts in bounded memory.
 
-A line describes one request. An attempt is one try of that request on one instance, so a request
-that the gateway has retried has several.
-
-Sources: Traefik's "Logs and Access Logs", and the variables of ``ngx_http_upstream_module``.
-
-Count the attempts in an access log until the next report, in bounded memory.
+A line describes one request, which has several attempts if the gateway has retried it. The fields
+of a line decide its format. They are described in Traefik's "Logs and Access Logs", and among the
+variables of ``ngx_http_upstream_module``.
 """
 
 import math
@@ -97,8 +94,6 @@ _decode: Final = msgspec.json.Decoder(_Line).decode
 
 
 class LogParser:
-    """Parses the lines of one log."""
-
     def __init__(self) -> None:
         self._services_by_router: dict[str, str] = {}
         """The service that each of Traefik's routers last used, for lines that name no service."""

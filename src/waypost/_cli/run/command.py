@@ -1,14 +1,5 @@
 """The ``waypost run`` command: its arguments, and the program that it reads from ``--file``.
 
-Every Python process of the program is instrumented through ``sitecustomize``. The module ``launch``
-prepares the program's variables, and ``process`` starts the program.
-
-Any time that passes before the program starts prolongs every restart, so many imports are inside
-the functions that need them.
-
-A ``FileProgram`` is a program as it is written in ``--file``. A ``LocalProgram`` is the same
-program with this machine's variables filled in.
-
 Two hidden options are for the systemd units of a deployed application:
 
 - ``--confirmation`` names the file that a deploy writes when it accepts the program's version. See

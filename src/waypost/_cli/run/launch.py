@@ -1,8 +1,8 @@
 """Prepares the command line, the variables and the upstreams of a program of ``waypost run``.
 
-An upstream is a local port on which the proxy of ``waypost run`` forwards calls to a service. For
-example, ``--upstream URL`` with ``URL=http://orders.waypost`` opens a port, and gives the program
-``URL=http://127.0.0.1:PORT`` instead.
+Every Python process of the program is instrumented through ``sitecustomize``. For any program,
+``--upstream URL`` with ``URL=http://orders.waypost`` opens a port of the proxy, and gives the
+program ``URL=http://127.0.0.1:PORT`` instead.
 
 The functions return only the variables that are added to the inherited environment. Those come from
 the options (``variables_from_options``), from the program's table in ``--file``

@@ -64,7 +64,6 @@ class Invocation(NamedTuple):
     service: str | None
     """The name to register, or None if the program only calls services."""
     command: Sequence[str]
-    """The command after ``--``."""
     options: Mapping[str, Any]
     """The program's options, with the values of ``--server`` and ``--namespace``."""
     stop_signal: int
@@ -76,7 +75,6 @@ class Invocation(NamedTuple):
 
     @property
     def is_deployed(self) -> bool:
-        """Whether a deploy has installed the program, as opposed to a user starting it by hand."""
         return self.confirmation is not None
 
 

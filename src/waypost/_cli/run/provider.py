@@ -1,13 +1,9 @@
-"""Runs the lifecycle for ``waypost register`` and ``waypost run``, and prints its events.
+"""Runs the lifecycle for ``waypost register`` and ``waypost run``, and prints its ``Events``.
 
 On SIGTERM or SIGINT, ``waypost run`` drains the instance, forwards the signal, and ends in the same
 way as the program. A second signal skips the drain, and a signal during the program's own shutdown
 kills it. All other signals are forwarded immediately, because programs give them their own
 meanings. For example, many servers reload on SIGHUP, and a JVM dumps its threads on SIGQUIT.
-
-The ``Lifecycle`` registers, drains and deregisters the instance. It reports each step by calling a
-method of ``Events``, which the classes in this module override. A hook is Waypost's code inside a
-Python program, which reports the state of the program's server.
 """
 
 import asyncio
@@ -151,7 +147,7 @@ class RunCommand(_Command):
     def __init__(
         self, server: ProgramServer, ready_socket: socket.socket | None, stop_signal: int
     ) -> None:
-        """Store the settings. If ``stop_signal`` is 0, the program gets the received signal."""
+        """If ``stop_signal`` is 0, the program gets the signal that this process has received."""
         super().__init__(server, ready_socket)
         self._server = server
         self._stop_signal = stop_signal

@@ -50,11 +50,8 @@ def register(name: str, server: str, namespace: str | None, **flags: Any) -> int
 def settings_of(name: str, options: Mapping[str, Any]) -> InstanceSettings:
     """Return the settings of the current command's instance, or raise ``Invalid``.
 
-    The program of ``waypost run`` waits for this function, so it must not import the client.
-
-    Args:
-        name: The name of the service.
-        options: The program's options, with the values of ``--server`` and ``--namespace``.
+    ``options`` includes the values of ``--server`` and ``--namespace``. The program of
+    ``waypost run`` waits for this function, so it must not import the client.
     """
     values = instance_options(options)
     if options["namespace"] is not None:

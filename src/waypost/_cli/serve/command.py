@@ -371,7 +371,6 @@ def _default_name(host: str, data_dir: str | None) -> str:
 
 
 def _serve(config: ServerConfig, default_dir: str, *, is_insecure: bool) -> int:
-    """Run the node in a new event loop, and return the exit code."""
     server = Server(config, on_fatal=partial(_die, default_dir=default_dir))
     gc.disable()  # tune_gc() enables collections again after the data is loaded.
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -537,7 +536,6 @@ def _describe_api(name: str, addresses: dict[str, str]) -> str:
 
 
 def _examples(native: str) -> str:
-    """Return example commands for trying out an open registry."""
     server = "" if native == f"{LOOPBACK}:{NATIVE_PORT}" else f" --server {native}"
     python = "python" if sys.platform == "win32" else "python3"
     return (

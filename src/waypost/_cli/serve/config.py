@@ -136,7 +136,6 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
 
 
 def _text(value: Any) -> str:
-    """Convert a TOML value to its command-line form."""
     if hasattr(value, "items"):  # A table.
         return ",".join(f"{key}={item}" for key, item in value.items())
     if hasattr(value, "append"):  # An array.

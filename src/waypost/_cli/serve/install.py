@@ -239,7 +239,6 @@ def _validated(command: click.Command, settings: dict[str, Any], join: str) -> d
 
 
 def config_text(settings: dict[str, Any]) -> str:
-    """Format settings as a configuration file."""
     lines = (f"{key} = {_toml(value)}\n" for key, value in settings.items())
     header = "# The options of 'waypost serve'. After a change, run 'waypost serve --install'.\n"
     return header + "".join(lines)
@@ -293,7 +292,6 @@ def _installation_digest(settings: dict[str, Any]) -> str:
 
 
 def _property(name: str) -> str:
-    """Return a property of the node's unit, as systemd reports it."""
     return host.run("systemctl", "show", "-P", name, UNIT).stdout.strip()
 
 
@@ -432,10 +430,8 @@ def _has_joined(state: ClusterState, *, must_vote: bool) -> bool:
 def _report(name: str, state: ClusterState | None, *, is_started: bool) -> None:
     """Print the result of the installation.
 
-    Args:
-        name: The node's name.
-        state: The state of the cluster, or None if the node waits for the rest of a new cluster.
-        is_started: Whether this command has started or restarted the node.
+    ``state`` is None if the node waits for the rest of a new cluster. ``is_started`` says whether
+    this command has started or restarted the node.
     """
     if state is None:
         echo("The node is installed, and waits for the other members. Install them too.")

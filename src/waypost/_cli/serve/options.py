@@ -32,7 +32,6 @@ _LIMIT_END: Final = 1 << 53
 
 
 def read_address(text: str) -> tuple[str, int]:
-    """Parse ``HOST:PORT``, raising ``click.BadParameter`` if it is invalid."""
     try:
         return parse_host_port(text)
     except ValueError:
@@ -144,7 +143,6 @@ def _dns_server(text: str) -> tuple[str, int]:
 
 
 def _label(text: str) -> str:
-    """Validate a single DNS label and return it in lowercase."""
     return _labels(text, most=1)
 
 

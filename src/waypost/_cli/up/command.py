@@ -1,9 +1,4 @@
-"""Starts the programs of a file in the order of their calls, and stops them in reverse.
-
-A replica is one process of a program. A program's prerequisites are the programs that must be
-ready, or have succeeded, before it starts. A left-out program is one that ``--without`` names, and
-that the user runs in a second terminal. The foreground is the command after ``--``.
-"""
+"""Starts the programs of a file in the order of their calls, and stops them in reverse."""
 
 import asyncio
 import logging
@@ -32,7 +27,7 @@ from waypost._cli.output import echo
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
-from waypost._cli.up.plan import Selection, select
+from waypost._cli.up.plan import Selection
 from waypost._cli.up.registry import DEVELOPER, LocalRegistry
 from waypost._cli.up.replicas import Replica, say
 from waypost._cli.up.workspace import Workspace
@@ -137,7 +132,7 @@ def up(
         os.environ.pop(name, None)
 
     configuration = read_configuration(file, "", os.environ, "up")
-    selection = select(file, configuration, names, without)
+    selection = plan.select(file, configuration, names, without)
 
     # Refuse upstreams that lead outside Waypost. CMD gets the variables of all programs, so with
     # CMD, the programs that do not start are checked too.
@@ -219,11 +214,7 @@ class _Application:
                 signal.signal(number, lambda number, _: self._signals.append(number))
 
     def run(self, foreground: Foreground | None) -> int:
-        """Run the application until a signal, a failed start or the end of a command.
-
-        Returns:
-            The exit code.
-        """
+        """Return the exit code after a signal, a failed start or the end of the command."""
         code = FAILED
         try:
             failed = self._start(awaits_all_jobs=foreground is not None)

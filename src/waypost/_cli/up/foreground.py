@@ -37,7 +37,6 @@ class _Group(NamedTuple):
     key: str
     """The key under which the variables are written in the file: "env" or "upstreams"."""
     values: tuple[tuple[str, str], ...]
-    """The name and the value of each variable."""
 
     @property
     def names(self) -> list[str]:

@@ -1,7 +1,4 @@
-"""Finds the mistakes in an application's file before anything starts.
-
-Chooses the programs that ``waypost up`` starts.
-"""
+"""Chooses the programs that ``waypost up`` starts, and finds their mistakes before any starts."""
 
 import os
 from collections.abc import Collection
@@ -23,9 +20,7 @@ class Selection(NamedTuple):
 
     started: dict[str, FileProgram]
     left_out: dict[str, FileProgram]
-    """The programs that the user starts in a second terminal."""
     prerequisites: dict[str, set[str]]
-    """The programs that must be ready, or have succeeded, before each program starts."""
 
 
 def select(
@@ -71,11 +66,11 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
         _check_dependencies(file_program, configuration)
 
     # checked_program() adds each program's fixed ports to this dict, to detect a port used twice.
-    owners_by_port = dict[int, str]()
+    taken_ports = dict[int, str]()
 
     programs = dict[str, LocalProgram]()
     for name, file_program in selection.started.items():
-        programs[name] = program_checks.checked_program(file_program, os.environ, owners_by_port)
+        programs[name] = program_checks.checked_program(file_program, os.environ, taken_ports)
 
     paused = {name for name, program in programs.items() if not program.replicas}
     started = dict[str, LocalProgram]()

@@ -59,7 +59,7 @@ class ProgramOutput:
         """``indent`` is the number of columns that ``on_line`` puts in front of each line."""
         self._on_line = on_line
         self._indent = indent
-        self._source, self.descriptor = _open_terminal() or os.pipe()
+        self._read_end, self.descriptor = _open_terminal() or os.pipe()
         self.is_terminal = sys.platform != "win32" and os.isatty(self.descriptor)
         self._lock = threading.Lock()
         self._unfinished = ""
@@ -91,7 +91,7 @@ class ProgramOutput:
                 with suppress(termios.error):
                     rows, columns = termios.tcgetwinsize(_STDERR)
                     columns = max((columns or 80) - self._indent, _COLUMNS_MIN)
-                    termios.tcsetwinsize(self._source, (rows or 24, columns))
+                    termios.tcsetwinsize(self._read_end, (rows or 24, columns))
         finally:
             self._lock.release()
 
@@ -102,14 +102,14 @@ class ProgramOutput:
     def _read(self) -> None:
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         with suppress(OSError):  # Linux reports the end of a terminal as an error.
-            while data := os.read(self._source, _LINE_CHARS_MAX):
+            while data := os.read(self._read_end, _LINE_CHARS_MAX):
                 with self._lock:
                     self._add(decoder.decode(data))
 
         with self._lock:
             self._show_unfinished()
             self._is_open = False
-            os.close(self._source)
+            os.close(self._read_end)
 
     def _add(self, text: str) -> None:
         *lines, self._unfinished = (self._unfinished + text).split("\n")

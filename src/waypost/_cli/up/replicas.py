@@ -1,4 +1,4 @@
-"""One copy of a program under ``waypost up``, which is a process of ``waypost run --file``."""
+"""A replica under ``waypost up``, which is a process of ``waypost run --file``."""
 
 import os
 import signal
@@ -74,7 +74,6 @@ class Replica:
 
     @property
     def age_s(self) -> float:
-        """The time since ``start``."""
         return monotonic() - self._started_s
 
     @property
