@@ -44,7 +44,6 @@ Addresses = Mapping[str, tuple[str, int]]
 
 
 def facts_of(instance: Instance, *, has_ports: bool = True) -> dict[str, str]:
-    """Return the facts of an instance as metadata."""
     facts: dict[str, str] = {}
     if instance.version:
         facts["version"] = instance.version
@@ -208,7 +207,6 @@ def _weight_of(instance: Instance, own_meta: Mapping[str, str]) -> float | None:
 
 
 def ports_in(meta: Mapping[str, str], prefix: str = PORT_PREFIX) -> dict[str, int]:
-    """Return the valid named ports in the metadata."""
     ports: dict[str, int] = {}
     for key, text in meta.items():
         if not key.startswith(prefix):

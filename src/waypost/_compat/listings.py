@@ -66,13 +66,11 @@ def default_weight_meta(meta: Mapping[str, str | None]) -> dict[str, str]:
 
 
 def added_items(meta: Mapping[str, str]) -> list[str]:
-    """Return the items under ``ADDED_KEY``."""
     # The limit bounds the work for a value that has not been validated.
     return meta.get(ADDED_KEY, "").split(",", 2 * PORTS_MAX)
 
 
 def without_additions(meta: dict[str, str]) -> dict[str, str]:
-    """Return metadata without the keys that a listing has added."""
     if ADDED_KEY not in meta:
         return meta
 

@@ -29,8 +29,6 @@ _UNKNOWN_MAX: Final = 256
 
 
 class Accounts:
-    """The accounts of the tokens that an agent has seen."""
-
     def __init__(
         self, look_up: Callable[[bytes], Awaitable[str]], default_token: Callable[[], str]
     ) -> None:

@@ -87,8 +87,6 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Agent:
-    """One agent and its listeners, on the current event loop."""
-
     def __init__(self, config: AgentConfig) -> None:
         """Load the agent's files. Raise ``Invalid`` or ``OSError`` if they are unusable."""
         validate_node(NodeEntry(config.name, config.advertise))

@@ -36,8 +36,6 @@ _WITHOUT_TOKEN: Final = tenant_of(account_at(""))
 
 
 class Cache:
-    """The entries of one agent, in memory and in its data directory."""
-
     def __init__(self, data_dir: Path | None) -> None:
         """Load the cache from ``data_dir``, or keep it in memory if that is None."""
         self.tokens: dict[bytes, str] = {}
@@ -64,7 +62,6 @@ class Cache:
         return len(self._entries)
 
     def entries_for(self, token_key: bytes) -> list[Entry]:
-        """Return the entries that were read with one token."""
         if token_key not in self._entry_counts:
             return []
         return [entry for entry in self._entries.values() if entry.token_key == token_key]

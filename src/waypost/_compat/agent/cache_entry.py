@@ -37,7 +37,6 @@ class Rank(enum.IntEnum):
     MINOR = 1
     """A response that is not a lookup, such as the value of a KV key."""
     LOOKUP = 2
-    """A lookup through the Consul API or xDS."""
     DNS_LOOKUP = 3
     """A lookup through DNS.
 
@@ -86,9 +85,7 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     """
 
     fetched_s: float = msgspec.field(default_factory=time.monotonic)
-    """The time at which the response arrived from the node."""
     used_s: float = msgspec.field(default_factory=time.monotonic)
-    """The time at which a client last requested the entry."""
     attempted_s: float = 0.0
     """The time of the latest refresh or attempt at one, or 0 if that is ``fetched_s``."""
 

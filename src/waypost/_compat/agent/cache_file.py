@@ -36,8 +36,6 @@ class Origin(msgspec.Struct, frozen=True):
 
 
 class SavedCache(msgspec.Struct):
-    """The content of the file, with the time of the write on both clocks."""
-
     wall_s: float
     monotonic_s: float
     entries: list[Entry]

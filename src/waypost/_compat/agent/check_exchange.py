@@ -18,12 +18,9 @@ from waypost.errors import WaypostError
 
 
 class CheckExchange:
-    """The checks that an agent runs, and its requests to the node about them."""
-
     def __init__(self, dialer: Dialer, on_failure: Callable[[WaypostError], None]) -> None:
         """``on_failure`` gets the first error of each series of failed requests."""
         self.are_results_due = asyncio.Event()
-        """The event that is set when there may be results to send."""
         self.local = LocalChecks(dialer, self.are_results_due.set)
         self._on_failure = on_failure
         self._has_listing = False
@@ -52,7 +49,6 @@ class CheckExchange:
         return await self._request(link, wire.AGENT_ENTRIES, machine)
 
     def use_listing(self, listing: agent_wire.AgentEntries) -> None:
-        """Run the checks of a new listing."""
         self.local.update(listing.probed)
         self._has_listing = True
         self.are_results_due.set()  # A restored registry can have outdated results.

@@ -69,7 +69,6 @@ class CheckTracker:
         self.finding = Finding(status, output, abbreviated(output), is_answered)
 
     def to_report(self, key: CheckKey) -> ReportCheck:
-        """Build the command that stores the finding in the catalog."""
         assert self.finding is not None
         return ReportCheck(
             *key,
@@ -83,7 +82,6 @@ class CheckTracker:
         self._awaits_confirmation = True
 
     def confirm(self, report: ReportCheck) -> None:
-        """Record that the registry has stored a report."""
         self._awaits_confirmation = False
         self.in_catalog = structs.replace(
             self.in_catalog,

@@ -65,8 +65,6 @@ _RUNS_ON_AGENT: Final = " This check runs on an agent, so only the agent's optio
 
 
 class LocalChecks:
-    """The checks that this agent runs."""
-
     def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
         """``on_change`` is called when a check has a new finding to report."""
         self._on_change = on_change
@@ -142,7 +140,6 @@ class LocalChecks:
         return self._running[_key_of(report)].account
 
     def confirm(self, reports: Iterable[ReportCheck]) -> None:
-        """Record that the registry has stored some reports."""
         for report in reports:
             running = self._running.get(_key_of(report))
             if running is not None:
@@ -192,7 +189,6 @@ class _RunningCheck:
         self.task = asyncio.get_running_loop().create_task(self._run())
 
     def is_same_check(self, account: str, state: CheckState) -> bool:
-        """Return True if a check still has the same account and the same definition."""
         return self.account == account and self.tracker.in_catalog.check == state.check
 
     async def _run(self) -> None:
@@ -294,7 +290,6 @@ class _RunningCheck:
             loop.call_at(until_s, self._slots.release, self.account)
 
     def _fails_for_new_reason(self, result: ProbeResult) -> bool:
-        """Return True if a critical check now fails for another reason."""
         finding = self.tracker.finding
         if finding is None or finding.status != "critical" or result.status != "critical":
             return False

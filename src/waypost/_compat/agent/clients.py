@@ -29,8 +29,6 @@ _NEEDS_OWN_TOKEN: Final = ("/v1/acl/", "/v1/agent/leave", "/v1/agent/force-leave
 
 
 class ClientPolicy:
-    """The networks and host names that an agent trusts."""
-
     def __init__(
         self,
         hosts: Hosts,
@@ -102,7 +100,6 @@ class ClientPolicy:
         return token or (USE_DEFAULT_TOKEN if is_lent else NO_TOKEN)
 
     def _may_borrow(self, address: str, headers: Mapping[str, str]) -> bool:
-        """Return True if the agent may use its default token for this request's sender."""
         # A proxy, a browser or a health check may act for a client that is not on this machine.
         sender = sender_of(address, headers)
         return is_loopback(sender) or _is_in(sender, self._default_token_from)

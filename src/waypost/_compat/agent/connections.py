@@ -73,7 +73,6 @@ class NodeConnections:
         return await open_connection(connection.address, CONNECT_TIMEOUT_S, self.channel.identity)
 
     def derive_own_address(self, connection: NodeConnection) -> None:
-        """Set ``own_address`` for a new connection of the channel."""
         self.own_address = self._advertise or connection.local_host
         # A loopback address is useless to other machines. It means that the node runs on this
         # machine, so the node's public host is also the agent's.

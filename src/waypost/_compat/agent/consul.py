@@ -68,8 +68,6 @@ _FORWARDED_HEADERS: Final[tuple[str, ...]] = (
 
 
 class ConsulProxy:
-    """The handler of an agent's HTTP port."""
-
     def __init__(
         self,
         session: AgentSession,
@@ -109,7 +107,6 @@ class ConsulProxy:
     abandon = close
 
     async def serve(self, request: HttpRequest) -> None:
-        """Handle one request."""
         try:
             response = await self._respond(request)
         except WaypostError as error:
@@ -157,7 +154,6 @@ class ConsulProxy:
         return BufferedResponse.of(b"ok\n", 200, PLAIN)
 
     def _request_without_body(self, http: HttpRequest, raw_path: bytes, path: str) -> Request:
-        """Build the request to forward, with the token that the client may use."""
         headers = http.headers
         method = "GET" if http.method == "HEAD" else http.method
         forwarded = {name: headers[name] for name in _FORWARDED_HEADERS if name in headers}

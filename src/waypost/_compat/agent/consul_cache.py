@@ -47,8 +47,6 @@ class _Instance(msgspec.Struct, rename="pascal"):
 
 
 class ConsulCache:
-    """The entries of the Consul API in an agent's cache."""
-
     def __init__(self, session: AgentSession, lookups: Lookups) -> None:
         self._session = session
         self._lookups = lookups
@@ -166,7 +164,6 @@ class ConsulCache:
 
 
 def is_cacheable(path: str, response: BufferedResponse) -> bool:
-    """Return True if the response to a read belongs in the cache."""
     if response.status_code not in (200, 404):
         return False
     return _is_stale_by_default(path) or path.startswith(("/v1/kv/", "/v1/session/", "/v1/event/"))

@@ -43,8 +43,6 @@ _REFUSALS: Final = (401, 403)
 
 
 class _Fetched(msgspec.Struct, frozen=True, gc=False):
-    """A node's response to a read."""
-
     response: BufferedResponse
     is_usable: bool
     """False if the client should rather get a cached response, provided that there is one."""
@@ -60,8 +58,6 @@ class _Failure(msgspec.Struct, frozen=True, gc=False):
 
 
 class ConsulReads:
-    """The reads of one agent."""
-
     def __init__(self, session: AgentSession, lookups: Lookups) -> None:
         self._session = session
         self._lookups = lookups
@@ -209,7 +205,6 @@ class ConsulReads:
 
 
 def is_blocking_query(query: ConsulQuery) -> bool:
-    """Return True if a read waits for a change."""
     return bool(query.index or query.one("hash"))
 
 
@@ -225,7 +220,6 @@ def _is_refusal(response: BufferedResponse) -> bool:
 
 
 def _with_wait(request: Request, wait_s: float) -> Request:
-    """Return a copy of a blocking query with another ``wait`` parameter."""
     wait = b"&wait=%dms" % max(1, round(wait_s * 1000))
     return msgspec.structs.replace(
         request, target=without_parameters(request.target, (b"wait",)) + wait

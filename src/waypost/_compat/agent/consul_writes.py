@@ -27,8 +27,6 @@ log = logging.getLogger("waypost.agent")
 
 
 class ConsulWrites:
-    """The writes of one agent, and their entries in its journal."""
-
     def __init__(self, session: AgentSession, journal: Journal) -> None:
         self._session = session
         self._journal = journal

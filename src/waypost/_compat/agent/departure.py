@@ -25,7 +25,6 @@ class Departure:
         self.is_leaving = False
         self.has_left = asyncio.Event()
         self.writes_in_progress = 0
-        """The number of forwarded writes that have no response yet."""
         self._wait_until_s = math.inf
 
     def begin(self) -> None:

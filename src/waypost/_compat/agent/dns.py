@@ -60,8 +60,6 @@ _REFRESHES: Final = account_at("")
 
 
 class DnsProxy:
-    """The DNS server of an agent."""
-
     def __init__(
         self, session: AgentSession, lookups: Lookups, connection_tracker: ConnectionTracker
     ) -> None:
@@ -193,7 +191,6 @@ class DnsProxy:
             return reply
 
     async def refresh(self, entry: Entry) -> None:
-        """Replace a cached answer with the current one."""
         question = read_query(entry.request)
         assert isinstance(question, Question)
         query = Query(entry.request, question, over_tcp=False, account=_REFRESHES)

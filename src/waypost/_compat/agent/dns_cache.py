@@ -44,8 +44,6 @@ _DIGEST: Final = b"digest"
 
 
 class Query(msgspec.Struct, frozen=True, gc=False):
-    """A DNS query that the agent forwards."""
-
     data: bytes
     """The message as it is sent to the node."""
     question: Question
@@ -72,8 +70,6 @@ class _Keys(NamedTuple):
 
 
 class DnsCache:
-    """The DNS entries in an agent's cache."""
-
     def __init__(self, lookups: Lookups) -> None:
         self._lookups = lookups
 
@@ -165,7 +161,6 @@ class DnsCache:
 
 
 def _new_copy(key: Key, exchange: Exchange) -> Entry:
-    """Build the entry for the copy in a node's response."""
     response = exchange.response
     entry = _entry_for(key, response.copy, exchange)
     answer = decode_copy(response.copy).answer
@@ -193,7 +188,6 @@ def _unchanged_copy(key: Key, exchange: Exchange, cached: Entry) -> Entry:
 
 
 def _entry_for(key: Key, body: bytes, exchange: Exchange) -> Entry:
-    """Build an entry with the fields that both kinds of entries have in common."""
     token_key, subject = key
     cached = exchange.cached
     return Entry(

@@ -43,7 +43,6 @@ def may_hold(session: AgentSession, api: str, failed_s: float) -> bool:
 
 
 def unreachable(why: str) -> ConsulError:
-    """Return the error for a request that no node has served."""
     # Consul's clients recognize these words as a temporary error.
     return ConsulError(500, f"No cluster leader: {why}")
 
@@ -54,7 +53,6 @@ def path_of(target: bytes) -> str:
 
 
 def without_parameters(target: bytes, names: Collection[bytes]) -> bytes:
-    """Remove parameters from the query of a request target."""
     path, _, query = target.partition(b"?")
     pairs: list[bytes] = []
     for pair in query.split(b"&"):

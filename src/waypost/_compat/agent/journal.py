@@ -191,7 +191,6 @@ class Journal:
         self.set_pending(entry, is_pending=entry.is_pending)
 
     def set_pending(self, entry: Entry, *, is_pending: bool) -> None:
-        """Record whether an entry has to be sent to the registry."""
         entry.is_pending = is_pending
         token = entry.request.token
         if self._entries.get(entry.key) is not entry:

@@ -24,7 +24,6 @@ from waypost._protocol.health_checks import abbreviated
 from waypost._protocol.native.agent_wire import AgentEntries
 
 _ENTRY_BYTES: Final = 512
-"""The approximate memory that an entry uses in addition to its request."""
 
 Kind = Literal["service", "check", "maintenance", "status", "logout"]
 """The kinds of requests, in the order in which they are repeated. Each needs the ones before it.
@@ -57,7 +56,6 @@ class Entry(msgspec.Struct):
     account: str = ""
     """The identity or client address whose share of the journal this entry uses."""
     is_pending: bool = True
-    """True if the request still has to be sent to the registry."""
     attempts: int = 0
     """The number of times that the request has failed with an error that may be temporary."""
     expired_hash: bytes = b""

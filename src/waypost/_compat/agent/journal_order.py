@@ -66,7 +66,6 @@ def update_accounts(
 def _sendable_by_token(
     journal: Journal, default_hash: bytes, held: Container[str]
 ) -> Iterator[tuple[str, list[Entry]]]:
-    """Yield each token that has requests to send now, with those requests."""
     for token, pending in journal.pending_by_token.items():
         if token in held:
             continue

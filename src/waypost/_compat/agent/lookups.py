@@ -52,8 +52,6 @@ class NodeSnapshot(msgspec.Struct, frozen=True, gc=False):
 
 
 class Lookups:
-    """The cache of one agent, with the rules that its APIs share."""
-
     def __init__(self, cache: Cache, session: AgentSession) -> None:
         self.cache = cache
         self._session = session
@@ -61,7 +59,6 @@ class Lookups:
         """The requests that continue although their clients got a cached response."""
 
     def find(self, key: Key) -> Entry | None:
-        """Return the entry for a client's request."""
         self.honor_revocation()
         return self.cache.use(key)
 
@@ -75,7 +72,6 @@ class Lookups:
         return sha256_of(token)
 
     def honor_revocation(self) -> None:
-        """Empty the cache if the agent's access has been revoked."""
         if self._session.is_revoked:
             self.cache.revoke_all()
 
@@ -158,7 +154,6 @@ class Lookups:
         await self._save(is_last=True)
 
     async def keep_saved(self) -> None:
-        """Save the cache after each change until the task is canceled."""
         while True:
             await asyncio.sleep(SAVE_S)
             await self._save(is_last=False)

@@ -19,7 +19,6 @@ class NeededApis:
     def __init__(self, needed: tuple[str, ...], fail_over: Callable[[], None]) -> None:
         """``fail_over`` makes the agent connect to another node."""
         self.missing: tuple[str, ...] = ()
-        """The needed APIs that the current node lacks."""
         self.problem = ""
         """The message that names the missing APIs and the fix, or "" if none was missing."""
         self._needed = needed

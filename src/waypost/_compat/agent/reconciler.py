@@ -34,8 +34,6 @@ _CATCHING_UP: Final = "The agent is sending its registrations to the registry."
 
 
 class Reconciler:
-    """The task that compares the journal with the listing."""
-
     def __init__(
         self,
         *,

@@ -72,7 +72,6 @@ class Refresher:
         self._refresh = refresh
 
     async def run(self) -> None:
-        """Refresh entries until the task is canceled."""
         scan = _Scan()
         while True:
             await asyncio.sleep(TICK_S)

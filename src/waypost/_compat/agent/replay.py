@@ -74,8 +74,6 @@ class _Hold(msgspec.Struct, frozen=True):
 
 
 class Replay:
-    """The task that repeats requests."""
-
     def __init__(
         self,
         journal: Journal,
@@ -91,11 +89,9 @@ class Replay:
         self._on_progress = on_progress
         self._is_due = asyncio.Event()
         self._listed = AgentEntries(instances=[], ttls_ms={}, probed={})
-        """The latest listing of this machine's instances and checks in the catalog."""
         self._listing_position = 0
         """The position of that listing, or 0 before the first listing."""
         self._held: dict[str, _Hold] = {}
-        """The tokens whose requests wait for a retry."""
         self._rejections = LogLimit(LOGGED_MAX, 60)
 
     def resume(self, listed: AgentEntries, position: int) -> None:

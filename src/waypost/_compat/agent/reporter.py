@@ -102,7 +102,6 @@ class Reporter:
         self.refusal: WaypostError | None = None
         """The reason why the registry rejects this agent, unless it is an expired login."""
         self.response: agent_wire.AgentState | None = None
-        """The response to the latest successful report on this connection."""
         self.response_position = 0
         """The journal's position when that report was sent.
 
@@ -131,7 +130,6 @@ class Reporter:
         self._delay_reopening_until_s = time.monotonic() + REOPENING_DELAY_S
 
     async def run(self) -> None:
-        """Send reports until the machine has left."""
         # The initial problem is never logged, because the first connection always takes a moment.
         previous_problem = self._sync.reason
         while not self._departure.has_left.is_set():
@@ -224,7 +222,6 @@ class Reporter:
         return report
 
     async def _report(self, connection: NodeConnection) -> None:
-        """Send a report, and apply the node's response."""
         if self._checks.failing_for_s > _OTHER_NODE_S:
             self._channel.leave()  # Fail over, as another node may handle the checks.
 
@@ -245,7 +242,6 @@ class Reporter:
     def _accept(
         self, response: agent_wire.AgentState, position: int, connection: NodeConnection
     ) -> None:
-        """Record the response to a successful report."""
         self.response = response
         self.response_position = position
         self.refusal = None

@@ -49,8 +49,6 @@ log = logging.getLogger("waypost.agent")
 
 
 class AgentSession:
-    """The relationship of one agent with the registry."""
-
     def __init__(
         self,
         connection_string: ConnectionString,
@@ -116,7 +114,6 @@ class AgentSession:
 
     @property
     def cluster(self) -> str:
-        """The id of the registry, which a restore changes."""
         return self._channel.cluster
 
     @property
@@ -145,7 +142,6 @@ class AgentSession:
 
     @property
     def outage_s(self) -> float:
-        """The time since the agent was last in sync, in seconds."""
         return 0 if self.is_in_sync else time.monotonic() - self.sync.lost_at_s
 
     @property
@@ -247,7 +243,6 @@ class AgentSession:
     # Background tasks
 
     async def run(self) -> None:
-        """Connect to the registry, and run all parts until the task is canceled."""
         self._channel.limit_reconnect_delay(round(REPORT_S * 1000))
         self._channel.open(listener=self)
         loops = (

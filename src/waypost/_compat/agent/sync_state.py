@@ -6,8 +6,6 @@ import time
 
 
 class Phase(enum.Enum):
-    """How far the agent has come in bringing the registry up to date."""
-
     OUT_OF_SYNC = enum.auto()
     """The registry may lack registrations, and the agent does not know which ones."""
     CATCHING_UP = enum.auto()

@@ -85,8 +85,6 @@ class NotSent(Unavailable):
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A request to the Consul API."""
-
     method: str
     target: bytes
     """The percent-encoded path and query."""
@@ -275,7 +273,6 @@ class _Tunnel(asyncio.Protocol):
         return not self.is_private and token.startswith(TOKEN_PREFIX)
 
     async def send(self, request: Request, token: str) -> BufferedResponse:
-        """Send an HTTP request with a token, and return the response."""
         headers = list(request.headers)
         method = request.method.encode()
         if token not in ("", NO_TOKEN):

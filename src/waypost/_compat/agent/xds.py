@@ -39,8 +39,6 @@ from waypost._server.transport.tls_listener import BACKLOG, listen, listen_on_lo
 
 
 class XdsProxy:
-    """The xDS port of an agent."""
-
     def __init__(
         self,
         session: AgentSession,

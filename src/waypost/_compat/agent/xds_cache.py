@@ -82,7 +82,6 @@ class XdsCache:
         self._lookups = lookups
         self._cache = lookups.cache
         self._followers = Counter[Key]()
-        """The number of streams that follow each entry."""
 
     async def record(
         self, response: bytes, namespace: str, request: Request, followed: set[Key]
@@ -286,7 +285,6 @@ def token_for_node(session: AgentSession, client_token: str) -> str:
 
 
 def _name_of(kind: Kind, body: bytes) -> str:
-    """Return the name of a serialized resource."""
     resource = _unpack(body)
     name: str = resource.cluster_name if kind == EDS else resource.name
     return name
@@ -303,13 +301,11 @@ def _key_of(token_key: bytes, namespace: str, name: str) -> Key:
 
 
 def _parts_of(subject: bytes) -> tuple[str, str]:
-    """Return the namespace and the service in the subject of an entry."""
     namespace, _, service = subject.removeprefix(XDS_SUBJECT).decode().partition(" ")
     return namespace, service
 
 
 def _node_of(machine: str, namespace: str) -> Message:
-    """Return the ``Node`` message of a refresh."""
     return {"id": machine, "cluster": NAMESPACE_PREFIX + namespace if namespace else ""}
 
 

@@ -73,9 +73,7 @@ class StreamRelay:
         self._is_cut_off = is_cut_off
         self._fallback = CacheFallback(cache, client, request.token)
         self._opened_with_token = token_for_node(session, request.token)
-        """The token that the node received when the stream was opened."""
         self._opened_in_namespace = session.namespace.name
-        """The agent's namespace when the stream was opened on the node."""
         self._followed: set[Key] = set()
         """The cache entries that this stream's responses keep current."""
 

@@ -51,7 +51,6 @@ class Agent:
         self._servers = call.state.servers()
         self._server_hosts = hosts_of(tuple(self._servers))
         self.is_server = self.node in self._server_hosts
-        """True if the Consul node that the request refers to is a registry server."""
 
     @property
     def nodes(self) -> NodesView:
@@ -194,6 +193,5 @@ def named_node(call: Call) -> str:
 
 
 def may_change_service(catalog: CatalogReader, service: str) -> bool:
-    """Return True if the client may change a service."""
     # The catalog shows a service's checks to exactly those clients that may change the service.
     return catalog.shows_checks(service)

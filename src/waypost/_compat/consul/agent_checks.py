@@ -48,7 +48,6 @@ class UpdateForm(msgspec.Struct):
 
 
 async def register_check(call: Call) -> BufferedResponse:
-    """Add a check to the node or to one of its services."""
     form = await call.body(CheckForm)
     if not form.name:
         raise ConsulError(400, "Missing check name")
@@ -159,7 +158,6 @@ async def fail_check(call: Call) -> BufferedResponse:
 
 
 async def update_check(call: Call) -> BufferedResponse:
-    """Set the status and output of a TTL check."""
     form = await call.body(UpdateForm)
     if form.status not in ("passing", "warning", "critical"):
         raise ConsulError(400, f"Invalid check status: '{form.status[:40]}'")

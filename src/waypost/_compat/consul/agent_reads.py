@@ -118,7 +118,6 @@ async def members(call: Call) -> Response:
 
 
 async def version(call: Call) -> BufferedResponse:
-    """Return the Consul version that this API emulates."""
     return call.plain({"SHA": "", "BuildDate": _EPOCH, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
 
 
@@ -132,7 +131,6 @@ async def services(call: Call) -> Response:
 
 
 async def checks(call: Call) -> Response:
-    """Return the node's own checks and those of its services, keyed by check id."""
     _require_own_node(call)
     test = call.filter(CHECK_FIELDS)
     agent = Agent(call)
@@ -242,7 +240,6 @@ async def leader(call: Call) -> BufferedResponse:
 
 
 async def peers(call: Call) -> BufferedResponse:
-    """Return the addresses of all servers."""
     return call.plain([address for _, address in call.state.servers()])
 
 

@@ -157,7 +157,6 @@ async def _write_for_nomad(
 
 
 async def deregister_service(call: Call) -> BufferedResponse:
-    """Remove a service and its checks from the node."""
     agent = Agent(call)
     record = await _require_record(call)
     records = [record]
@@ -271,7 +270,6 @@ def _maintenance_check_id(instance: Instance) -> str:
 
 
 async def node_maintenance(call: Call) -> BufferedResponse:
-    """Enable or disable maintenance mode for the node and all of its services."""
     is_on, reason = _read_maintenance(call, "node")
     agent = Agent(call)
     owner = CheckOwner(node=agent.node)

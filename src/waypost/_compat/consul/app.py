@@ -52,8 +52,6 @@ _PLAIN: Final = {
 
 
 class ConsulApi(HttpApi[Route[Handler]]):
-    """The Consul HTTP API of one server."""
-
     name = "consul"
 
     def __init__(
@@ -224,9 +222,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         raise MethodNotAllowed(method, allow)
 
     def unknown_route(self, path: str) -> ConsulError:
-        """Return the error for an unknown or unsupported path."""
         return why_absent(path)
 
     def error_response(self, error: Exception) -> BufferedResponse:
-        """Convert an error to a response in Consul's format."""
         return error_response(error, has_leader=bool(self.reads.leader))

@@ -91,8 +91,6 @@ class Topic(Protocol):
 
 
 class Constant:
-    """A topic that never changes while the server is running."""
-
     __slots__ = ()
 
     def index(self) -> Revision:
@@ -113,8 +111,6 @@ def _do_nothing() -> None:
 
 
 class Waits:
-    """The set of blocking queries that are currently waiting."""
-
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
         self._wakes: dict[Wake, None] = {}
@@ -238,7 +234,6 @@ class _Alarm:
 
 
 def _is_timed(topic: Topic, since: Revision) -> bool:
-    """Return True if the client's index and the topic's are both timed indexes."""
     return since >= TIMED and topic.index() >= TIMED
 
 

@@ -113,7 +113,6 @@ def _normalizer_for_field(field: structs.FieldInfo) -> _Normalizer:
 
 
 def _unchanged(raw: Any) -> Any:
-    """Return a value that needs no normalization, such as a string or a number."""
     return raw
 
 

@@ -81,7 +81,6 @@ class CachedService:
         return members
 
     def is_fallback(self, member: Member) -> bool:
-        """Return True if an instance is suspect, but still receives calls."""
         return member.is_suspect and self.offers[member.candidate].role == "serving"
 
     def encode(

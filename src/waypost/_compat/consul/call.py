@@ -80,8 +80,6 @@ class _ListLane(NamedTuple):
 
 
 class Call(msgspec.Struct):
-    """A Consul API request, with the helper methods that its handler needs."""
-
     features: Features
     registry: NodeRegistry
     state: ConsulState
@@ -91,9 +89,7 @@ class Call(msgspec.Struct):
     query: ConsulQuery
     request: Request
     namespace: str
-    """The client's default namespace."""
     client_address: str
-    """The client's IP address."""
     forwarding_agent: ForwardingAgent | None
     """The Waypost agent that forwarded the request, or None if the client connected directly."""
     is_local: bool
@@ -285,7 +281,6 @@ class Call(msgspec.Struct):
                 raise ConsulError(500, "No path to datacenter")
 
     def view(self) -> CatalogView:
-        """Return a view that renders the current catalog in Consul's JSON format."""
         return self.state.view(self.namespace)
 
     def filter(self, fields: Mapping[str, Any]) -> Test:
@@ -297,7 +292,6 @@ class Call(msgspec.Struct):
         return parse(expression, fields) if expression.strip() else match_all
 
     def reply(self, value: Any, index: Revision) -> BufferedResponse:
-        """Build the JSON response to a read, including the index headers."""
         return self.plain(value, headers=self.headers(index))
 
     async def reply_shared(
@@ -358,7 +352,6 @@ class Call(msgspec.Struct):
         return parts
 
     def headers(self, index: Revision) -> Headers:
-        """Return the ``X-Consul-*`` headers for a read."""
         return read_headers(self.reads, index, self.query)
 
     def plain(

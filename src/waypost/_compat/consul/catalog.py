@@ -75,7 +75,6 @@ async def datacenters(call: Call) -> BufferedResponse:
 
 
 async def services(call: Call) -> Response:
-    """List all services with their tags."""
     note_listing()
     test = call.filter(FLAT_FIELDS)
 
@@ -156,7 +155,6 @@ async def service(call: Call) -> Response:
 
 
 async def nodes(call: Call) -> Response:
-    """List the nodes that match the filter and the ``node-meta`` parameters."""
     test = call.filter(NODE_FIELDS)
     index = await call.read_digests(call.state.nodes)
 
@@ -194,7 +192,6 @@ async def node(call: Call) -> Response:
 
 
 async def node_services(call: Call) -> Response:
-    """Return a node and a list of its services."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
 
@@ -272,7 +269,6 @@ def validate_node_id(text: str) -> None:
 
 
 async def register(call: Call) -> BufferedResponse:
-    """Register a node, optionally with a service and checks."""
     form = await call.body(RegisterForm)
     call.check_datacenter(form.datacenter)
     require_node(form.node)

@@ -75,18 +75,15 @@ class CatalogView:
         return [flatten(entry["Node"], entry["Service"]) for entry in self.server_entries()]
 
     def health_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
-        """Render an instance for ``health/service``, with its node and its checks."""
         node = self.nodes.render_node_of(record.instance)
         service = self.services.render_for_catalog(record, weight, for_discovery=True)
         return {"Node": node, "Service": service, "Checks": self.checks.render_all(record)}
 
     def catalog_entry(self, record: Record, weight: float | None) -> dict[str, Any]:
-        """Render an instance for ``catalog/service``, as one flat object."""
         node = self.nodes.render_node_of(record.instance)
         return flatten(node, self.services.render_for_catalog(record, weight))
 
     def server_entries(self) -> list[dict[str, Any]]:
-        """Render the registry servers for ``health/service``."""
         return [
             {
                 "Node": self.nodes.render(name),
@@ -122,5 +119,4 @@ The last argument is a weight to show instead of the instance's registered weigh
 
 
 def is_passing(entry: Mapping[str, Any]) -> bool:
-    """Return True if all checks of a ``health/service`` entry are passing."""
     return all(check["Status"] == "passing" for check in entry["Checks"])

@@ -59,7 +59,6 @@ _DEFINITION_TYPES: Final[dict[str, Any]] = {
     "ScriptArgs": list[str],
     "OutputMaxSize": Int,
 }
-"""The type of each field in a check's ``Definition``."""
 _EXTERNAL_TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("Type", "Interval", "Timeout"), str),
     "ExposedPort": Int,
@@ -148,7 +147,6 @@ class WantedCheck(msgspec.Struct, frozen=True):
 
 
 def read_status(text: str, otherwise: CheckStatus) -> CheckStatus:
-    """Parse a check status, or return ``otherwise`` if the text is empty."""
     if not text:
         return otherwise
     if text not in _STATUSES:
@@ -344,7 +342,6 @@ def _kind_and_target(form: CheckForm, alias: str, *, is_ttl: bool) -> tuple[Chec
 
 
 def _ms(span: Span) -> int:
-    """Convert a JSON duration to milliseconds, rounding up."""
     return -(-read_ns(span) // 1_000_000)
 
 
@@ -385,17 +382,14 @@ def _threshold(count: int) -> int:
 
 
 def interval_of(check: Check) -> str:
-    """Format a check's interval as Consul does."""
     return _format_ms(check.interval_ms) if check.kind in _PROBED_KINDS else ""
 
 
 def timeout_of(check: Check) -> str:
-    """Format a check's timeout as Consul does."""
     return _format_ms(check.timeout_ms) if check.timeout_ms else ""
 
 
 def definition_of(check: Check) -> dict[str, Any]:
-    """Return a check's ``Definition`` object in Consul's format."""
     definition: dict[str, Any] = {}
     match check.kind:
         case "http":

@@ -46,7 +46,6 @@ class ChecksView:
         """
 
     def is_fallback(self, record: Record) -> bool:
-        """Return True if an instance is suspect, but still receives calls."""
         service = record.instance.service
         if not record.suspect:
             return False

@@ -76,8 +76,6 @@ class ConsulError(WaypostError):
 
 
 class MethodNotAllowed(ConsulError):
-    """The path exists but does not support the request's method."""
-
     def __init__(self, method: str, allowed: str) -> None:
         super().__init__(405, f"method {method[:20]} not allowed")
         self.allowed = allowed
@@ -111,7 +109,6 @@ def _phrase_of(error: WaypostError, *, has_leader: bool) -> str:
 
 
 def error_response(error: Exception, *, has_leader: bool = True) -> BufferedResponse:
-    """Build the plain-text response for an error."""
     if isinstance(error, Moved):
         return BufferedResponse.of(status_code=301, headers=[(b"location", error.location)])
 

@@ -21,8 +21,6 @@ from waypost._server.catalog.tables.events import UserEvent
 
 
 class EventView(msgspec.Struct, rename="pascal", frozen=True):
-    """An event in Consul's JSON format."""
-
     id: str = msgspec.field(name="ID")
     name: str
     payload: bytes | None
@@ -34,7 +32,6 @@ class EventView(msgspec.Struct, rename="pascal", frozen=True):
 
 
 async def fire(call: Call) -> BufferedResponse:
-    """Fire an event."""
     call.check_datacenter()
     call.require_rest("name")
 
@@ -53,7 +50,6 @@ async def fire(call: Call) -> BufferedResponse:
 
 
 async def listing(call: Call) -> Response:
-    """List the recent events, optionally filtered by the ``name`` parameter."""
     topic = EventsTopic(call.reads, call.full_key(call.query.one("name")))
     index = await call.read(topic)
     events = list(filter(topic.matches, call.reads.catalog.events.latest))

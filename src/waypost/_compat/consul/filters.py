@@ -402,7 +402,6 @@ def _filter_error(why: str) -> ConsulError:
 
 
 def match_all(_: Datum) -> bool:
-    """Accept every entry, as a request without a filter does."""
     return True
 
 
@@ -446,10 +445,8 @@ def wanted_meta(query: ConsulQuery) -> dict[str, str]:
 
 
 def has_pairs(meta: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """Return True if ``meta`` contains every pair in ``wanted``."""
     return all(meta.get(key) == value for key, value in wanted.items())
 
 
 def by_check(check: Datum) -> tuple[str, str]:
-    """Return the sort key of a rendered check."""
     return check["Node"], check["CheckID"]

@@ -37,7 +37,6 @@ _Encoded = tuple[str, str, bytes]
 
 
 async def service(call: Call) -> Response:
-    """List the instances of a service, each with its node and its checks."""
     name = _service_name(call)
     test = entry_test(call.query, call.filter(ENTRY_FIELDS))
     only_passing = call.query.is_set("passing")
@@ -62,7 +61,6 @@ def cached_entries(
 
 
 async def node_checks(call: Call) -> Response:
-    """List the checks of a node and of the services on it."""
     test = _check_test(call)
     index = await call.read(call.state.checks)
 
@@ -82,7 +80,6 @@ async def node_checks(call: Call) -> Response:
 
 
 async def service_checks(call: Call) -> Response:
-    """List the checks of a service's instances."""
     name = _service_name(call)
     test = _check_test(call)
     read = await read_service(call, name)
@@ -99,7 +96,6 @@ async def service_checks(call: Call) -> Response:
 
 
 async def checks_by_status(call: Call) -> Response:
-    """List all checks with the requested status."""
     call.require_rest("check state")
     wanted = call.rest
     test = _check_test(call)
@@ -198,7 +194,6 @@ def _with_rules_revision(check: Datum, rules_revision: int) -> Datum:
 
 
 def _check_test(call: Call) -> Test:
-    """Return a test of a check for the ``node-meta`` parameters and the filter."""
     test = call.filter(CHECK_FIELDS)
     meta = wanted_meta(call.query)
     reads = call.reads

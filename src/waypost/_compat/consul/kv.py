@@ -33,8 +33,6 @@ _NO_CAS: Final = -1
 
 
 class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True):
-    """A key-value pair in Consul's JSON format."""
-
     lock_index: int
     key: str
     flags: int

@@ -87,8 +87,6 @@ class _Selection(NamedTuple):
 
 
 class Lookup(msgspec.Struct, frozen=True):
-    """A request for the instances of one service."""
-
     call: Call
     name: str
     sites: list[ConsulState]

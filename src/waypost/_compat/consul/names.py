@@ -44,8 +44,6 @@ _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 
 
 class ServiceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One of a service's tagged addresses."""
-
     address: str = msgspec.field(default="", name="Address")
     port: Int = msgspec.field(default=0, name="Port")
 
@@ -71,7 +69,6 @@ class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
     enable_tag_override: bool = False
     kind: str = ""
     tagged: dict[str, ServiceAddress] = {}
-    """The service's tagged addresses."""
     region: str = ""
     """The region of the service's locality. The zone is stored in the instance itself."""
     socket_path: str = ""
@@ -81,7 +78,6 @@ NONE: Final = Extras()
 
 
 def extras_of(instance: Instance) -> Extras:
-    """Return the Consul-specific fields stored in an instance's metadata."""
     stored = instance.meta.get(KEY)
     return NONE if stored is None else _decoded(stored)
 
@@ -97,7 +93,6 @@ def with_extras(meta: dict[str, str], extras: Extras) -> dict[str, str]:
 
 
 def without_extras(meta: dict[str, str]) -> dict[str, str]:
-    """Return the metadata without the key that stores the extras."""
     return {key: value for key, value in meta.items() if key != KEY} if KEY in meta else meta
 
 
@@ -138,7 +133,6 @@ def node_of(instance: Instance) -> str:
 
 
 def service_id_of(instance: Instance) -> str:
-    """Return an instance's Consul service id, which is unique on its node."""
     own = extras_of(instance).id if KEY in instance.meta else ""
     return own or instance.id.removesuffix(f"@{instance.node}")
 

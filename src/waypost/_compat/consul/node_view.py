@@ -78,7 +78,6 @@ class NodesView:
         return known_address(self._catalog, self.servers, name)
 
     def render_node_of(self, instance: Instance) -> dict[str, Any]:
-        """Render the node that an instance runs on."""
         return self.render(node_of(instance), instance.host)
 
     def render(self, name: str, default_address: str = "") -> dict[str, Any]:
@@ -129,13 +128,11 @@ class NodesView:
 
 
 def has_meta(catalog: CatalogReader, name: NodeName, wanted: Mapping[str, str]) -> bool:
-    """Return True if a node's metadata contains all the given pairs."""
     entry = catalog.nodes.entries.get(name)
     return has_pairs({} if entry is None else entry.meta, wanted)
 
 
 def _tagged_addresses(address: str) -> dict[str, str]:
-    """Return the tagged addresses that Consul derives from a node's address."""
     kind = ip_family(address)
     addresses = {"lan": address, "wan": address}
     if kind:

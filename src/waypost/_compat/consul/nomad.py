@@ -44,14 +44,12 @@ _SERVICE_CLAIM: Final = "nomad_service"
 
 
 def is_nomad_of(node: NodeName) -> bool:
-    """Return True if the current principal has the ``nomad`` grant for a machine."""
     principal = PRINCIPAL.get()
     machines = identity_grants(principal).nomad
     return bool(machines) and covers(machines, node)
 
 
 def is_of_job(record: Record) -> bool:
-    """Return True if an instance has the id of a service in a Nomad job."""
     return service_id_of(record.instance).startswith(_SERVICE_PREFIX)
 
 

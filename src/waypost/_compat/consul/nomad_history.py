@@ -83,7 +83,6 @@ class FormerOwners:
             del self._owners[next(iter(self._owners))]
 
     def expire(self) -> None:
-        """Forget the instances that were removed at least ``RETAINED_S`` ago."""
         while self._owners:
             key, oldest = next(iter(self._owners.items()))
             if oldest.expires_at_ns > self._node.clock():

@@ -29,7 +29,6 @@ def rank_of(catalog: CatalogReader, record: Record) -> int:
 
 
 def may_change(catalog: CatalogReader, record: Record) -> bool:
-    """Return True if the client may change an instance."""
     # The catalog shows a service's checks to exactly those clients that may change the service.
     return catalog.shows_checks(record.instance.service)
 

@@ -39,8 +39,6 @@ _ENTERPRISE_HEADERS: Final = frozenset(header.lower() for _, header, _ in _ENTER
 
 
 class ConsulQuery:
-    """The query parameters and headers of one request."""
-
     __slots__ = ("_values", "headers")
 
     def __init__(self, query: bytes, headers: dict[str, str]) -> None:
@@ -55,12 +53,10 @@ class ConsulQuery:
         return name in self._values
 
     def one(self, name: str, default: str = "") -> str:
-        """Return the first value of a parameter, or ``default`` if it is absent."""
         values = self._values.get(name)
         return values[0] if values else default
 
     def all(self, name: str) -> list[str]:
-        """Return all values of a parameter."""
         return self._values.get(name, [])
 
     def is_set(self, name: str) -> bool:
@@ -76,7 +72,6 @@ class ConsulQuery:
 
     @property
     def is_pretty(self) -> bool:
-        """Whether the client requested indented JSON."""
         return "pretty" in self._values
 
     @property
@@ -120,7 +115,6 @@ class ConsulQuery:
 
     @property
     def wait_s(self) -> float:
-        """The maximum time to block, in seconds."""
         text = self.one("wait")
         if not text:
             return WAIT_S_DEFAULT
@@ -154,7 +148,6 @@ class ConsulQuery:
 
     @property
     def consistency(self) -> Consistency:
-        """The requested consistency mode."""
         is_stale = "stale" in self._values
         if "consistent" in self._values:
             if is_stale:

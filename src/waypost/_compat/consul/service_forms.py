@@ -25,8 +25,6 @@ _ORDINARY_KINDS: Final = ("", "typical")
 
 
 class AddressForm(msgspec.Struct):
-    """One of a service's tagged addresses."""
-
     address: str = ""
     port: Int = 0
 
@@ -50,15 +48,11 @@ _NO_LOCALITY: Final = LocalityForm()
 
 
 class ConnectForm(msgspec.Struct):
-    """The service mesh (Consul Connect) settings in a service definition."""
-
     native: bool = False
     sidecarservice: Any = None
 
 
 class WeightsForm(msgspec.Struct):
-    """A service's load balancing weight in each health state."""
-
     passing: Int = 1
     warning: Int = 0
 
@@ -249,7 +243,6 @@ def validate_service_form(form: ServiceForm, namespace: str = "") -> WantedServi
 
 
 def _is_in_mesh(form: ServiceForm) -> bool:
-    """Return True if a definition uses any feature of Consul's service mesh."""
     if form.kind not in _ORDINARY_KINDS or _has_value(form.proxy):
         return True
     connect = form.connect
@@ -281,7 +274,6 @@ def _validate_ports(form: ServiceForm) -> None:
 
 
 def inline_checks(service_id: str, service: ServiceForm) -> list[tuple[str, CheckForm]]:
-    """Return the id and the definition of each check in a service's registration."""
     if not (service.check or service.checks):
         return []
 

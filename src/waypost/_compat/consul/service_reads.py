@@ -28,11 +28,9 @@ class ServiceRead(msgspec.Struct, frozen=True):
     """What a handler needs to respond to a query for a service."""
 
     index: Revision
-    """The index for the response."""
     service: str
     """The service that the requested name resolves to."""
     sites: list[ConsulState]
-    """The sites whose instances the response lists."""
     replica_age_ms: int = 0
     """The age of the data that was replicated from other sites, or 0 if only one site is read."""
 

@@ -56,12 +56,10 @@ class ServicesView:
         return _add_catalog_fields(service, created_at(record), record.revision)
 
     def render_for_agent(self, record: Record) -> dict[str, Any]:
-        """Render an instance in the format of the agent endpoints."""
         service = self._render_common(record, for_discovery=False)
         return {**service, "Datacenter": self._nodes.datacenter}
 
     def _render_common(self, record: Record, *, for_discovery: bool) -> dict[str, Any]:
-        """Render the fields that all endpoints have in common."""
         instance = record.instance
         extras = extras_of(instance)  # Consul's fields for which an ``Instance`` has no place
         address = self._address_of(instance, extras)
@@ -124,7 +122,6 @@ class ServicesView:
 
 
 def render_server_service(address: str) -> dict[str, Any]:
-    """Render the built-in service ``consul`` of the registry server at an address."""
     service: dict[str, Any] = {
         "ID": OWN_SERVICE,
         "Service": OWN_SERVICE,
@@ -180,7 +177,6 @@ def is_from_consul(record: Record) -> bool:
 
 
 def listed_tags(record: Record) -> tuple[str, ...]:
-    """Return the tags that the catalog shows for an instance."""
     return record.instance.tags + (() if is_from_consul(record) else added_tags(record.instance))
 
 
@@ -207,7 +203,6 @@ def _override_weights(service: dict[str, Any], instance: Instance, shown_weight:
 
 
 def _needs_locality(instance: Instance, extras: Extras, *, from_consul: bool) -> bool:
-    """Return True if an instance has a region or a zone to show as its ``Locality``."""
     # If a Consul client gave the zone in its metadata, do not repeat that zone as a locality.
     zone_in_meta = instance.meta.get("zone") if from_consul else ""
     has_separate_zone = instance.zone not in ("", zone_in_meta)

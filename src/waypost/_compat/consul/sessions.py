@@ -43,8 +43,6 @@ class _ServiceCheck(msgspec.Struct):
 
 
 class _Create(msgspec.Struct):
-    """The body of a request to create a session."""
-
     name: str = ""
     node: str = ""
     lockdelay: str | int | float = _LOCK_DELAY_NS
@@ -56,15 +54,11 @@ class _Create(msgspec.Struct):
 
 
 class ServiceCheckView(msgspec.Struct, rename="pascal", frozen=True):
-    """A session's reference to a service check, in Consul's JSON format."""
-
     id: str = msgspec.field(name="ID")
     namespace: str = ""
 
 
 class SessionView(msgspec.Struct, rename="pascal", frozen=True):
-    """A lock session in Consul's JSON format."""
-
     id: str = msgspec.field(name="ID")
     name: str
     node: str
@@ -99,7 +93,6 @@ def _id_in(check: str) -> str:
 
 
 async def create(call: Call) -> BufferedResponse:
-    """Create a lock session and return its id."""
     call.check_datacenter()
     content = await call.content()
     body = decode(content, _Create) if content.strip() else _Create()
@@ -154,7 +147,6 @@ async def destroy(call: Call) -> BufferedResponse:
 
 
 async def renew(call: Call) -> BufferedResponse:
-    """Renew a lock session's lease."""
     call.check_datacenter()
     lock_session_id = _id_of(call)
     try:
@@ -178,7 +170,6 @@ async def of_node(call: Call) -> Response:
 
 
 async def listing(call: Call, node: str | None = None) -> Response:
-    """List the lock sessions by id, optionally only those of one node."""
     topic = LockSessionsTopic(call.reads)
     index = await call.read(topic)
 
@@ -218,7 +209,6 @@ def _ttl_ms(text: str) -> int:
 
 
 def _lock_delay_ms(given: str | int | float) -> int:
-    """Parse a lock delay, and clamp it to the allowed range."""
     try:
         delay_ns = read_ns(given)
     except ValueError as error:

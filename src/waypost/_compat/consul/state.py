@@ -55,9 +55,7 @@ class ConsulState:
         # The last argument of each table returns the revision of the data that it depends on in
         # addition to the instances. The tags depend on no such data.
         self.tags = DigestTable(reads, tags_digest, lambda: 0)
-        """The topic for the list of services and their tags."""
         self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
-        """The topic for the list of nodes."""
         self.checks = Table(
             reads,
             lambda: max(
@@ -78,7 +76,6 @@ class ConsulState:
 
         remote_sites = reads.site_names[1:]  # The first name is that of the local site.
         self._is_remote = datacenter in remote_sites
-        """True if this state describes a remote site."""
         sites = () if self._is_remote else remote_sites
         self.sites: dict[str, ConsulState] = {
             name: ConsulState(reads.at_site(name), address, name, nomad_history) for name in sites
@@ -110,7 +107,6 @@ class ConsulState:
         return self.reads.servers() or [(self.reads.name, self.address)]
 
     def view(self, namespace: str) -> CatalogView:
-        """Return a view that renders the current catalog in Consul's JSON format."""
         return CatalogView(self.reads.catalog, self.servers(), self.datacenter, namespace)
 
     async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:

@@ -205,8 +205,6 @@ class DigestTable(Table, Generic[_Digest]):
 
 
 class ServiceTags(msgspec.Struct, frozen=True, gc=False):
-    """A service's row in the list of all services."""
-
     spelled_name: str
     """The name in Consul's dotted form, in the letter case of the service's oldest instance."""
     tags: tuple[str, ...]
@@ -214,7 +212,6 @@ class ServiceTags(msgspec.Struct, frozen=True, gc=False):
 
 
 async def tags_digest(catalog: CatalogReader, name: ServiceName) -> ServiceTags:
-    """Return what the list of all services shows about a service."""
     tags = set[str]()
     oldest = list[Record]()  # At most one record, in the list that ``listed_name`` expects.
     async for record in cooperatively(catalog.records(name)):

@@ -213,8 +213,6 @@ class PrefixTopic:
 
 
 class LockSessionsTopic:
-    """A topic for all lock sessions."""
-
     __slots__ = ("_reads",)
 
     def __init__(self, reads: ReadView) -> None:

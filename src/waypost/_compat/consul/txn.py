@@ -89,23 +89,17 @@ class _CheckForm(CheckForm):
 
 
 class NodeStep(msgspec.Struct):
-    """A ``Node`` operation in a transaction request."""
-
     verb: str = ""
     node: _NodeForm = msgspec.field(default_factory=_NodeForm)
 
 
 class ServiceStep(msgspec.Struct):
-    """A ``Service`` operation in a transaction request."""
-
     verb: str = ""
     node: str = ""
     service: _ServiceForm = msgspec.field(default_factory=_ServiceForm)
 
 
 class CheckStep(msgspec.Struct):
-    """A ``Check`` operation in a transaction request."""
-
     verb: str = ""
     check: _CheckForm = msgspec.field(default_factory=_CheckForm)
 
@@ -124,7 +118,6 @@ class NodeAddresses:
         self._set: dict[str, str] = {}
 
     def put(self, entry: NodeEntry) -> None:
-        """Record the address of a node that the transaction sets."""
         if entry.address:
             self._set[entry.name] = entry.address
 
@@ -134,7 +127,6 @@ class NodeAddresses:
 
 
 def _needs_address(step: Any) -> bool:
-    """Return True if the step registers a service that inherits its node's address."""
     if not isinstance(step, ServiceStep):
         return False
     return _VERBS.get(step.verb) == "set" and not step.service.address
@@ -248,7 +240,6 @@ def _ids(service_id: str, node: str) -> tuple[str, ...]:
 
 
 def _catalog_error(step: NodeStep | ServiceStep | CheckStep, miss: Miss) -> str:
-    """Return Consul's error message for a failed operation."""
     match miss.kind:
         case "no-node":
             return "Missing node registration"
@@ -376,7 +367,6 @@ def _operation_or_error(step: _Step, addresses: NodeAddresses, namespace: str) -
 
 
 def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
-    """Render the transaction's results in the order of its operations."""
     view = call.view()
     results: list[dict[str, Any]] = [{"KV": pair_view(pair)} for pair in done.pairs]
     # Each other result knows how many key results precede it. Inserting the last one first keeps
@@ -462,7 +452,6 @@ def _error_of(step: _Step, miss: Miss) -> str:
 
 
 def _key_error(step: _Kv, miss: Miss) -> str:
-    """Return Consul's error message for a failed operation."""
     key = step.key
     match miss.kind:
         case "stale":

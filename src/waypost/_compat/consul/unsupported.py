@@ -68,7 +68,6 @@ def why_absent(path: str) -> ConsulError:
 
 
 async def nothing(call: Call) -> BufferedResponse:
-    """Respond with an empty list."""
     return call.reply([], await call.read(CONSTANT))
 
 
@@ -81,7 +80,6 @@ async def config_entries(call: Call) -> BufferedResponse:
 
 
 def refusing(path: str) -> Handler:
-    """Return a handler that explains why the path is not supported."""
 
     async def refuse(call: Call) -> BufferedResponse:
         raise why_absent(path.replace("{rest}", call.rest))

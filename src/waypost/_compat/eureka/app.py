@@ -62,8 +62,6 @@ _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "addres
 
 
 class EurekaApi(HttpApi[Route[Handler]]):
-    """The Eureka API, mounted under ``/eureka``."""
-
     name = "eureka"
 
     def __init__(
@@ -121,7 +119,6 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return await super().call(route, request, decoded)
 
     def unknown_route(self, path: str) -> UnknownRoute | NotSupported:
-        """Return an error that lists the supported paths."""
         first = path.partition("/")[0]
         if first in ("asg", "status", "lastn", "serverinfo"):
             return NotSupported(

@@ -71,7 +71,6 @@ class ListedInstance(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return encodings().call(_encode, self, form)
 
     def app(self) -> str:
-        """Return the name of the instance's application."""
         return encodings().call(_app_of, self)
 
     def addresses(self, field: str) -> tuple[str, ...]:
@@ -111,7 +110,6 @@ class ApplicationView:
         self._applications: dict[Form, list[bytes]] = {}
 
     async def application(self, form: Form) -> list[bytes]:
-        """Return the encoded ``application`` element for the whole service."""
         chunks = self._applications.get(form)
         if chunks is None:
             listed = self.instances.values()
@@ -132,7 +130,6 @@ class Renderer:
         self._omitted_namespace = namespace.removeprefix("/")
 
     def omits_namespace(self, service: ServiceName) -> bool:
-        """Return True if the service is shown without its namespace."""
         return bool(self._omitted_namespace) and is_listed(service, self._listed_namespace)
 
     async def render(

@@ -61,8 +61,6 @@ PORT_MAX: Final = 65_535
 
 
 class Port(msgspec.Struct, frozen=True, gc=False):
-    """A port number and whether the port is enabled."""
-
     number: int
     enabled: bool
 
@@ -73,8 +71,6 @@ SECURE_PORT: Final = Port(443, enabled=False)
 
 
 class DataCenter(msgspec.Struct, frozen=True, gc=False):
-    """The data center that an instance reports in ``dataCenterInfo``."""
-
     name: str = DATA_CENTER
     class_name: str = DEFAULT_CENTER_CLASS
     metadata: dict[str, str] = {}
@@ -106,7 +102,6 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 def class_of(data_center: str) -> str:
-    """Return the Java class name that Eureka uses for a data center with this name."""
     return _CLASSES.get(data_center, DEFAULT_CENTER_CLASS)
 
 
@@ -161,7 +156,6 @@ def _flag_text(flag: bool) -> str:
 
 
 def read_info(fields: Fields) -> InstanceInfo:
-    """Parse an instance, or raise ``Invalid`` if a field is invalid or missing."""
     data_center = _data_center(fields)
     host_name = _text(fields, "hostName")
     instance_id = _text(fields, "instanceId")
@@ -208,7 +202,6 @@ def is_spare(fields: Fields) -> bool:
 
 
 def read_status(text: str, field: str) -> Status:
-    """Parse a Eureka status, ignoring case."""
     for status in STATUSES:
         if text.upper() == status:
             return status

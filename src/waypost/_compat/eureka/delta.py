@@ -30,8 +30,6 @@ _ACTIONS: Final[dict[ChangeKind, Action]] = {
 
 
 class DeltaEntry(msgspec.Struct, frozen=True, gc=False):
-    """One instance in a delta."""
-
     service: ServiceName
     instance_id: InstanceId
     action: Action

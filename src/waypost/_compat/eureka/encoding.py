@@ -32,7 +32,6 @@ _encode_json = msgspec.json.Encoder().encode
 
 
 def encode_instance(info: InstanceInfo, form: Form) -> bytes:
-    """Encode an instance for inclusion in an application."""
     fields = fields_of(info)
     return element("instance", fields).encode() if form == "xml" else _encode_json(fields)
 
@@ -90,7 +89,6 @@ async def compress(body: list[bytes]) -> list[bytes]:
 
 
 def is_worth_compressing(body: list[bytes]) -> bool:
-    """Return True if the body is large enough to benefit from compression."""
     return sum(map(len, body)) >= _GZIP_BYTES_MIN
 
 

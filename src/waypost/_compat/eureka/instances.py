@@ -115,7 +115,6 @@ def instance_of(info: InstanceInfo) -> Instance:
 
 
 def _waypost_ports(info: InstanceInfo) -> tuple[int, dict[str, int]]:
-    """Return the main port and the named ports of the Waypost instance."""
     port = info.port.number or NO_PORT
     secure = info.secure_port.number or NO_PORT
     if not info.secure_port.enabled:

@@ -32,7 +32,6 @@ _ESCAPE = re.compile(rb"@([0-9A-F]{2})")
 
 
 def service_of(app: str) -> ServiceName:
-    """Return the service name for a Eureka application name."""
     try:
         return validate_service(app)
     except Invalid:
@@ -56,7 +55,6 @@ def app_of(service: ServiceName) -> str:
 
 
 def id_of(instance_id: str) -> InstanceId:
-    """Convert a Eureka instance id to a Waypost instance id."""
     if _is_plain(instance_id):
         return instance_id
 
@@ -73,7 +71,6 @@ def id_of(instance_id: str) -> InstanceId:
 
 
 def instance_id_of(waypost_id: InstanceId) -> str:
-    """Convert a Waypost instance id to a Eureka instance id."""
     original = _unescaped(waypost_id)
     return waypost_id if original is None else original
 

@@ -22,8 +22,6 @@ Real registrations have about 2 KiB, and the largest allowed metadata adds less 
 
 
 class _Posted(msgspec.Struct, frozen=True, gc=False):
-    """The JSON body of a registration request."""
-
     instance: dict[str, Any]
 
 

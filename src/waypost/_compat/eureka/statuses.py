@@ -58,7 +58,6 @@ def health_with_override(status: Status, override: Status) -> tuple[Health, str,
 
 
 def override_of(record: Record) -> Status:
-    """Return an instance's Eureka status override, or ``UNKNOWN`` if it has none."""
     for status, cause in _OVERRIDE_CAUSES.items():
         if record.cause == cause:
             return status

@@ -34,7 +34,6 @@ class ViewSelector:
         """The views that have been used, by regions and namespace."""
 
     def view(self, regions: frozenset[str], namespace: str) -> CatalogView:
-        """Return the view for a namespace, with all instances of the given regions."""
         view = self._views.get((regions, namespace))
         if view is None:
             if len(self._views) >= _VIEWS_MAX:

@@ -19,7 +19,6 @@ _KEYS: Final = (PREFIX + "vipAddress", PREFIX + "secureVipAddress")
 
 
 def addresses_of(record: Record) -> list[str]:
-    """Return the stored addresses of an instance."""
     addresses: list[str] = []
     for key in _KEYS:
         if text := record.instance.meta.get(key):

@@ -73,7 +73,6 @@ def element(name: str, value: object) -> str:
 
 
 def _metadata(pairs: Fields) -> str:
-    """Encode the metadata element, whose keys become the names of its children."""
     if pairs == {CLASS: EMPTY_MAP}:
         return f'<metadata class="{EMPTY_MAP}"/>'
     named = ((encode_name(key), str(value)) for key, value in pairs.items())
@@ -98,7 +97,6 @@ def _escape_char(char: re.Match[str]) -> str:
 
 
 def decode_name(name: str) -> str:
-    """Convert an escaped element name back to a metadata key."""
     if "_" not in name:
         return name
     decoded = _NAME_ESCAPE.sub(_unescape_char, name)
@@ -107,7 +105,6 @@ def decode_name(name: str) -> str:
 
 
 def _unescape_char(code: re.Match[str]) -> str:
-    """Return the character or the UTF-16 unit for which an escape stands."""
     return _SHORT_CHARS.get(code[0]) or chr(int(code[1], 16))
 
 
@@ -115,8 +112,6 @@ def _unescape_char(code: re.Match[str]) -> str:
 
 
 class _OpenElement:
-    """An element whose end tag has not been parsed yet."""
-
     __slots__ = ("attributes", "fields", "name", "text")
 
     def __init__(self, name: str, attributes: Fields) -> None:

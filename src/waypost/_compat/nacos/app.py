@@ -62,7 +62,6 @@ _BEAT_OK = 10_200
 _BEAT_UNKNOWN = 20_404
 """The result codes of a heartbeat for a registered and for an unknown instance."""
 _ERROR_CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
-"""The version 3 error code for each HTTP status."""
 _INSTANCE_NOT_FOUND = 21_003
 _SERVER_ERROR = 30_000
 _STATUSES: Final[dict[type[WaypostError], int]] = {
@@ -78,8 +77,6 @@ An unsupported path must not return 404, which Nacos clients read as "the data d
 
 
 class NacosApi(HttpApi[_Route]):
-    """The Nacos HTTP API, mounted under ``/nacos``."""
-
     name = "nacos"
     has_login = True
 

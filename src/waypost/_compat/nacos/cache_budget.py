@@ -20,18 +20,12 @@ class CachedList(Protocol):
     """A host list, which can rebuild its cached encodings at any time."""
 
     @property
-    def is_gone(self) -> bool:
-        """Whether the service has no instances."""
-        ...
+    def is_gone(self) -> bool: ...
 
-    def clear(self) -> None:
-        """Drop all cached encodings."""
-        ...
+    def clear(self) -> None: ...
 
 
 class CacheBudget:
-    """Keeps the host lists alive, and limits their total memory."""
-
     def __init__(self) -> None:
         self._sizes: OrderedDict[CachedList, int] = OrderedDict()
         self._total = 0

@@ -34,8 +34,6 @@ _T = TypeVar("_T")
 
 
 class CatalogView:
-    """Provides the host lists and service names that a principal may see."""
-
     def __init__(self, reads: ReadView, wall_ms: Callable[[], int]) -> None:
         """Create the view. ``reads`` must not be filtered by permissions.
 
@@ -84,7 +82,6 @@ class CatalogView:
     async def names(
         self, namespace: str | None, group: str | None, principal: Principal | None
     ) -> list[str]:
-        """Return the sorted names of the services in a group."""
         if group == "*":
             raise Invalid("The groupName must not be a pattern. Name one group.", field="groupName")
         # Validate the namespace and the group, and apply their defaults. The name is a placeholder.
@@ -95,7 +92,6 @@ class CatalogView:
         return sorted([name.name async for name in names if (name.namespace, name.group) == wanted])
 
     async def all_names(self, principal: Principal | None) -> set[NacosName]:
-        """Return the names of the services in all namespaces and groups."""
         self._reads.admit("list")
 
         names = set[NacosName]()
@@ -118,7 +114,6 @@ def page_of(items: list[_T], number: int, size: int) -> list[_T]:
 
 
 def page_fields(count: int, number: int, size: int) -> dict[str, object]:
-    """Return the fields that describe one page of a list with ``count`` items."""
     pages = math.ceil(count / max(size, 1))
     return {"totalCount": count, "pageNumber": number, "pagesAvailable": pages}
 

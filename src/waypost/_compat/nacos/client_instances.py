@@ -53,7 +53,6 @@ class ClientInstances:
         self._node = clients.node
         self._connection_id = connection_id
         self.lease_ms = lease_ms
-        """The lease duration for new sessions."""
         self.writes = WriteQueue()
         self._sessions: dict[Principal | None, SessionId] = {}
         self._standby: Standby | None = None
@@ -115,7 +114,6 @@ class ClientInstances:
     # The slow path
 
     def enqueue(self, write: Callable[[], Awaitable[None]]) -> None:
-        """Run a write after all writes that are already queued."""
         self.writes.waiting.append(write)
         if len(self.writes.waiting) == 1:
             self._clients.run(self.writes.run())

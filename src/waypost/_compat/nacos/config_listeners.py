@@ -29,12 +29,9 @@ _END_OF_FIELD = "\x02"
 
 
 class ConfigListeners:
-    """The listeners that are waiting on this node."""
-
     def __init__(self, features: Features) -> None:
         self._registry = features.registry
         self._listeners: set[asyncio.Event] = set()
-        """An event for each listener, which wakes it up."""
         self._is_closing = False
 
     def close(self) -> None:

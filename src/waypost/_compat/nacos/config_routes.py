@@ -109,7 +109,6 @@ class ConfigRoutes:
         return True
 
     async def stored(self, prefix: str = "") -> list[tuple[ConfigId, Pair]]:
-        """Return the configurations under a key prefix that the principal may read."""
         reads = self._registry.view(PRINCIPAL.get())
         reads.admit("list")
 

@@ -192,7 +192,6 @@ class ConnectedClient(GrpcConnection):
         self._undelivered_bytes = size
 
     def tick(self, now_ns: int) -> None:
-        """Check the connection's timeouts, and resend the unacknowledged pushes."""
         if self._subscriber is None:  # The setup request has not arrived yet.
             if now_ns > self._set_up_by_ns:
                 self.close()

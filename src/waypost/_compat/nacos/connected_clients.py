@@ -45,8 +45,6 @@ class Client(SessionConnection, Protocol):
 
 
 class ConnectedClients:
-    """The Nacos gRPC connections of one node, and the state that they share."""
-
     def __init__(self, node: Node, features: Features) -> None:
         self.node = node
         self.features = features
@@ -80,7 +78,6 @@ class ConnectedClients:
             client.send_away()
 
     def admit(self, client: Client) -> None:
-        """Add a new connection, or raise ``Unavailable`` if there is no room for it."""
         if self._is_closed or not self.registry.files.admit(NACOS):
             raise Unavailable("This node is not accepting new connections.")
         self.open.add(client)

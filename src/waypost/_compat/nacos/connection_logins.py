@@ -97,7 +97,6 @@ class ConnectionLogins:
         self._cached_login = _NO_LOGIN
 
     def close(self) -> None:
-        """Stop counting the connection toward any limit."""
         for entry in self._own_entry, *self._identity_entries.values():
             entry.leave()
 

@@ -78,9 +78,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._undelivered: dict[int, bytearray] = {}
         """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_send_buffer_full = False
-        """True while the transport's send buffer is full."""
         self._queued_chunks = 0
-        """The number of chunks that are queued in ``Stages``."""
         self._account = ""
         """The scheduler account under which those chunks are queued.
 
@@ -124,7 +122,6 @@ class GrpcConnection(asyncio.Protocol, ABC):
         return self._is_send_buffer_full
 
     def respond(self, call: int, message: bytes) -> None:
-        """Send the response to a unary call."""
         http2 = self._http2
         if self._large_call_sizes:
             # A large request stops counting toward the client's memory limit when it is answered.
@@ -141,7 +138,6 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._stages.send(self)
 
     def push(self, message: bytes) -> None:
-        """Send a message on the bidirectional stream."""
         try:
             self._http2.send_data(self._bidi_stream, with_prefix(message))
         except ngh2.NGH2Error:
@@ -177,7 +173,6 @@ class GrpcConnection(asyncio.Protocol, ABC):
             self.client_info.note_unread(unsent if unsent > WRITE_BUFFER_BYTES else 0)
 
     def fail(self, error: Exception) -> None:
-        """Log an error that this connection caused, and close the connection."""
         if isinstance(error, ngh2.NGH2Error | WaypostError):
             log.debug("closing %s: %s", self._transport.get_extra_info("peername"), error)
         else:

@@ -48,8 +48,6 @@ def owner_in(service: ServiceEntry | None) -> NacosName | None:
 
 
 class HostFinder:
-    """Looks up the hosts that a client wants to change."""
-
     def __init__(self, node: Node) -> None:
         self._node = node
 

@@ -105,12 +105,10 @@ class HostList:
 
     @property
     def is_gone(self) -> bool:
-        """Whether the service has no instances."""
         return not any(map(self.reads.catalog.service_revision, self.services))
 
     @property
     def is_current(self) -> bool:
-        """Whether the hosts reflect every change to the service."""
         return self._snapshot.service_revisions == list(
             map(self.reads.catalog.service_revision, self.services)
         )
@@ -189,7 +187,6 @@ class HostList:
         }
 
     def query_response(self, clusters: str, healthy_only: bool) -> bytes:
-        """Return the encoded gRPC response to a query for the service."""
         self._refresh()
         key = (clusters, healthy_only)
         period = self._wall_ms() // _RESTAMP_MS

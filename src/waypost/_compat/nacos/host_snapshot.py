@@ -48,7 +48,6 @@ class HostSnapshot(msgspec.Struct):
     rule: RoutingRule | None = None
     hosts: list[EncodedHost] | None = None
     size_bytes: int = 0
-    """The estimated memory use."""
 
 
 def encode_hosts(
@@ -104,5 +103,4 @@ def _encode_row(
 
 
 def estimate_size(hosts: list[EncodedHost]) -> int:
-    """Return the approximate memory use of a snapshot, in bytes."""
     return _HOST_BYTES * len(hosts) + sum(len(host.json) for host in hosts)

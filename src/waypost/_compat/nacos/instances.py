@@ -59,8 +59,6 @@ _READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
 
 
 class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
-    """An instance in Nacos's JSON format."""
-
     ip: str
     port: int
     weight: float = 1.0

@@ -42,7 +42,6 @@ def login_token(node: Node, identity: str, token_hash: bytes) -> str:
 
 
 def is_login_token(token: str) -> bool:
-    """Return True if the token has the format of a login token."""
     return _LOGIN_TOKEN.fullmatch(token) is not None
 
 

@@ -114,7 +114,6 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
         return read_name(namespace, self.group_name, self.service_name)
 
     def host(self) -> Host:
-        """Build the host that the parameters describe."""
         if self.beat:
             beat = _decode("beat", self.beat, Beat)
             pairs = _as_texts(beat.metadata)
@@ -144,7 +143,6 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
         )
 
     def pairs(self) -> dict[str, str | None] | None:
-        """Parse the ``metadata`` parameter."""
         return _read_metadata(self.metadata) if self.metadata else None
 
     def hosts(self) -> list[Host]:

@@ -113,8 +113,6 @@ class ConnectionSetupRequest(Message, frozen=True):
 
 
 class Acknowledgement(Message, frozen=True):
-    """A client's acknowledgement of a message that the server pushed."""
-
     result_code: int = 200
 
 

@@ -26,8 +26,6 @@ log = logging.getLogger("waypost.api.nacos")
 
 
 class NacosServer:
-    """The Nacos gRPC listeners of one node."""
-
     def __init__(self, node: Node, features: Features, host: str) -> None:
         self._node = node
         self.clients = ConnectedClients(node, features)

@@ -30,9 +30,7 @@ class Connection(Protocol):
     def handle_events(self) -> None:
         """Handle the events that have been parsed."""
 
-    def serialize(self) -> bytes:
-        """Return the bytes that are ready to be sent."""
-        ...
+    def serialize(self) -> bytes: ...
 
     def write(self, data: bytes) -> None:
         """Write bytes to the socket."""

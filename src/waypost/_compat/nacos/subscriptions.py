@@ -43,8 +43,6 @@ next batch.
 
 
 class Pusher:
-    """Sends all pushes of one node, yielding to the event loop between batches."""
-
     def __init__(self, clock: Callable[[], int]) -> None:
         self.clock = clock
         self._due: dict[PushSubscription, None] = {}
@@ -83,7 +81,6 @@ class PushSubscription(ABC):
         self.is_dropped = False
         """Whether the subscription has ended although its client may still be running."""
         self.push_id = ""
-        """The id of the most recent push."""
         self.pushed_ns = 0
 
     def changed(self) -> None:
@@ -211,8 +208,6 @@ class ConfigSubscription(PushSubscription):
 
 
 class Subscriber:
-    """The subscriptions of one connection."""
-
     def __init__(
         self,
         pusher: Pusher,

@@ -55,7 +55,6 @@ class Backend(ABC):
         """True once ``name`` is final. Some backends must first fetch the name from the server."""
         self.services: Services = {}
         self.is_current = False
-        """Whether ``services`` is complete and up to date."""
         self.copies_from: str | None = None
         """The name of the source registry if this backend is a sync's target, otherwise None."""
         self.is_selected: Callable[[ServiceName], bool] = lambda _: True

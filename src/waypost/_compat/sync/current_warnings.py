@@ -27,7 +27,6 @@ class CurrentWarnings:
 
     def __init__(self, on_change: Callable[[list[str]], None]) -> None:
         self._on_change = on_change
-        """A callback that receives all current warnings whenever the warnings change."""
         self._texts: dict[tuple[Topic, Backend], str] = {}
         self._skip_reasons: dict[Backend, dict[ServiceName, str]] = {}
         """The reason that was last logged for each service with skipped instances, by target."""
@@ -41,7 +40,6 @@ class CurrentWarnings:
         return (topic, backend) in self._texts
 
     def warn(self, topic: Topic, backend: Backend, text: str) -> None:
-        """Set the warning for a topic, and log the warning if it has changed."""
         text = text[:WARNING_CHARS_MAX]
         if text != self._texts.get((topic, backend)):
             self._texts[topic, backend] = text
@@ -49,13 +47,11 @@ class CurrentWarnings:
             self._on_change(sorted(self._texts.values()))
 
     def clear(self, topic: Topic, backend: Backend) -> None:
-        """Remove the warning for a topic, if there is one."""
         if self.has(topic, backend):
             del self._texts[topic, backend]
             self._on_change(sorted(self._texts.values()))
 
     def update_unreadable(self, backend: Backend) -> None:
-        """Set or clear the warning about the entries that a backend could not parse."""
         if not backend.unreadable:
             self.clear("unreadable", backend)
             return
@@ -65,7 +61,6 @@ class CurrentWarnings:
         self.warn("unreadable", backend, text)
 
     def update_held(self, target: Backend, held: list[SyncStep], hold_s: float) -> None:
-        """Set or clear the warning about the removals that are delayed by ``hold_s``."""
         if not held:
             self.clear("held", target)
             return

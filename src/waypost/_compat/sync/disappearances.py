@@ -37,9 +37,7 @@ failure.
 
 class _Counts(NamedTuple):
     in_source: int
-    """The number of instances in the source registry."""
     migrated: int
-    """The number of instances that have migrated to the target registry."""
 
 
 class _PastCounts(NamedTuple):
@@ -49,8 +47,6 @@ class _PastCounts(NamedTuple):
 
 
 class Disappearances:
-    """The recent history of the number of instances in the source registry."""
-
     def __init__(self) -> None:
         self._counts = _Counts(in_source=0, migrated=0)
         self._history: deque[_PastCounts] = deque()
@@ -127,7 +123,6 @@ class MigrationEstimate:
             self._target_baseline = min(self._target_baseline, in_target)
 
     def discard_baselines(self) -> None:
-        """Make the next ``update`` reset the baselines."""
         self._target_baseline = None
 
     @property

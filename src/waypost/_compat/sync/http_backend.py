@@ -101,7 +101,6 @@ class HttpBackend(SingleWrites):
 
 
 def refusal(method: str, path: str, status: int, body: bytes | bytearray) -> WaypostError:
-    """Return the exception for an unsuccessful HTTP response."""
     text = body[:200].decode(errors="replace").strip()
     message = f"{method} {path} returned {status} {text}"
     if status == 401 or (status == 403 and method == "GET"):

@@ -196,7 +196,6 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
 
 
 def _validate_options(pairs: list[tuple[str, str]], backend_type: str) -> dict[str, str]:
-    """Return the options of a URL by name, or raise ``Invalid``."""
     known = ("name", "token-file", *BACKENDS[backend_type].options)
     options = dict(pairs)
 

@@ -61,7 +61,6 @@ class Sync:
         self._synced: set[Backend] = set()
         """The targets whose initial sync has finished."""
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
-        """A callback that receives all current warnings whenever the warnings change."""
         self.on_ready: Callable[[Backend, Backend], None] = lambda _source, _target: None
         """A callback that receives the source and target once their initial sync has finished."""
 
@@ -76,7 +75,6 @@ class Sync:
         return len(self._synced) == len(self._directions) and not self.is_failing
 
     async def run(self) -> None:
-        """Keep the registries in sync until the task is canceled."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 for source, target in self._directions:
@@ -119,7 +117,6 @@ class Sync:
         return steps
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Backend, SyncStep]]:
-        """Remove all instances that this sync has written to the target registry."""
         done: list[tuple[Backend, SyncStep]] = []
         for source, target in self._directions:
             # Copies are marked with the source's name, which may be known only after connecting.

@@ -84,7 +84,6 @@ class NacosApi:
         self._base_path = _V1 if response.is_success else _V3
 
     async def service_names(self, group: str) -> set[str]:
-        """Fetch the names of all services in a group."""
         seen: set[_Named] = set()
         query = {"namespaceId": self._namespace, "groupName": group, "pageSize": NAMES_PER_PAGE}
         for page_number in itertools.count(1):
@@ -207,6 +206,5 @@ def _service_params(name: NacosName) -> dict[str, object]:
 
 
 def _instance_params(name: NacosName, host: Host) -> dict[str, object]:
-    """Return the request parameters that identify one ephemeral instance."""
     where = {"ip": host.ip, "port": host.port, "clusterName": host.cluster_name}
     return {**_service_params(name), **where, "ephemeral": True}

@@ -123,7 +123,6 @@ class OneWaySync:
             on_round_done(source, target, len(self._unresolved))
 
     def abort_write(self) -> None:
-        """Make the write in progress, if there is one, fail with a ``TimeoutError``."""
         timeout = self._running_write
         self._running_write = None
         if timeout is not None:

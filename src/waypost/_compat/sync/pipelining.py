@@ -38,7 +38,6 @@ _GATHER_S: Final = 0.02
 class PipelinedResponse(msgspec.Struct):
     status: int = 0
     headers: dict[bytes, bytes] = {}
-    """The header values by lowercase name."""
     body: bytearray = msgspec.field(default_factory=bytearray)
 
 

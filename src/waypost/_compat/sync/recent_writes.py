@@ -44,7 +44,6 @@ class _Write(msgspec.Struct, frozen=True, gc=False):
 
     step: SyncStep
     until_s: float
-    """The time until which the write is not repeated."""
     refusal: str
     """The reason why the target rejected the write, or "" if it accepted the write."""
     stuck_copy: BackendEntry | None = None
@@ -99,7 +98,6 @@ class RecentWrites:
         self._lost_counts.clear()
 
     def add_rejected(self, step: SyncStep, now_s: float, refusal: str) -> None:
-        """Record a write that the target has rejected for the reason ``refusal``."""
         self._writes[step.entry.key] = _Write(step, until_s=now_s + RETRY_S, refusal=refusal)
 
     def add_accepted(

@@ -19,8 +19,6 @@ It is enough for the services that restart together, and uses about 200 KB.
 
 
 class Spellings:
-    """The spelling of each service name in one target registry."""
-
     def __init__(self) -> None:
         self._current: dict[ServiceName, str] = {}
         self._former: dict[ServiceName, str] = {}

@@ -22,7 +22,6 @@ class SyncStep(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_put(self) -> bool:
-        """Whether the step adds or updates a copy."""
         return self.copy is not None
 
     def __str__(self) -> str:

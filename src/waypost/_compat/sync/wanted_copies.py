@@ -66,9 +66,7 @@ class WantedCopy(msgspec.Struct, frozen=True, gc=False):
     """A copy that the target registry should contain."""
 
     stored: BackendEntry
-    """The entry as the target would report it."""
     copy: BackendEntry
-    """The entry to write."""
 
 
 def prepare_copy(

@@ -26,14 +26,11 @@ class ServiceUpdate(NamedTuple):
 
     service: ServiceName
     changed_ids: list[InstanceId]
-    """The instances that were added, modified or removed."""
     entries: list[BackendEntry]
     """The new entries of all remaining instances that the changes may have affected."""
 
 
 class WatchedRecords:
-    """The current records and routing rules of all watched services."""
-
     def __init__(self) -> None:
         self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
         self._rules: dict[ServiceName, RoutingRule] = {}

@@ -57,7 +57,6 @@ class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
 
 
 def from_curator(path: str, data: bytes) -> BackendEntry:
-    """Parse a znode in Curator's or Spring Cloud's layout."""
     node = msgspec.json.decode(data, type=_ServiceInstance)
     payload = node.payload if isinstance(node.payload, dict) else {}
     # Spring Cloud nests the metadata in the payload. Otherwise, the payload is the metadata.
@@ -96,7 +95,6 @@ def to_curator(copy: BackendEntry, *, is_for_spring: bool) -> bytes:
 
 
 def from_dubbo(path: str) -> BackendEntry:
-    """Parse the path of a Dubbo provider's znode."""
     _, interface, _, url = map(unquote_plus, path.rsplit("/", 3))
     match = _URL.fullmatch(url)
     if match is None:
@@ -128,7 +126,6 @@ def from_dubbo(path: str) -> BackendEntry:
 
 
 def to_dubbo(instance: Instance) -> list[str]:
-    """Return the segments of an instance's znode path, without the root."""
     name = name_of(instance)
     if name is not None and name.name.startswith("providers:"):
         # The instance is a Dubbo provider, so write only its original parameters. In particular,

@@ -27,7 +27,6 @@ class AbandonedAttempts:
 
     @property
     def size(self) -> int:
-        """The number of counters in use."""
         return len(self._attempts) + len(self._timeouts)
 
     def add(self, target: Target, status: str, bucket: int) -> None:
@@ -39,7 +38,6 @@ class AbandonedAttempts:
         self._attempts[target, status, _ALREADY_COUNTED] += 1
 
     def add_timeout(self, target: Target) -> None:
-        """Record a call that has timed out at an instance."""
         self._timeouts[target] += 1
 
     def move_to(self, tally: Tally) -> None:

@@ -75,8 +75,6 @@ _T = TypeVar("_T")
 
 
 class AccessLogs(ReportReader):
-    """The access logs of one of Envoy's worker threads."""
-
     source = "envoy"
 
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
@@ -92,7 +90,6 @@ class AccessLogs(ReportReader):
 
     @property
     def size(self) -> int:
-        """The number of counters that the next reports will be built from."""
         return super().size + self._abandoned.size
 
     def read(self, data: bytes) -> Iterator[int]:
@@ -280,7 +277,6 @@ class AccessLogs(ReportReader):
             calls[service, "answered"] += 1
 
     def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:
-        """Count the abandoned attempts, and return the reports."""
         self._abandoned.move_to(self.tally)
         return super().take_reports(consumer, period_ms)
 

@@ -8,8 +8,6 @@ from waypost._server.registry.auth.principals import Principal
 
 
 class AdmittedClient(NamedTuple):
-    """The client of a stream that the server has accepted."""
-
     principal: Principal | None
     """The client's identity and grants, or None if the stream has unrestricted access."""
     info: ClientInfo

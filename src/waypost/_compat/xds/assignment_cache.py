@@ -91,7 +91,6 @@ class AssignmentCache:
             self.discard_large(service)
 
     def discard_large(self, service: ServiceName) -> None:
-        """Drop the result of ``prepare_large``, if there is one."""
         self._large.pop(service, None)
 
     def clear(self) -> None:

@@ -173,7 +173,6 @@ def bootstrap_of(
 
 
 def _addresses(servers: str) -> list[_Address]:
-    """Parse a comma-separated list of addresses, and drop the duplicates."""
     return list(dict.fromkeys(_address(server.strip()) for server in servers.split(",")))
 
 

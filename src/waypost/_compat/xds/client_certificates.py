@@ -13,8 +13,6 @@ from waypost._server.pki.node_keys import NodeKeys
 
 
 class ClientCertificates:
-    """The certificate authorities that a node trusts for client certificates."""
-
     def __init__(self, keys: NodeKeys) -> None:
         self._keys = keys
 
@@ -23,7 +21,6 @@ class ClientCertificates:
         return [keys.clients_key for keys in (self._keys.present, self._keys.previous) if keys]
 
     def request_certificate(self, context: ssl.SSLContext) -> None:
-        """Configure a server context to request an optional client certificate."""
         own = [registry_certificate(key).public_bytes(Encoding.PEM) for key in self._signers]
         if authorities := b"".join(own).decode():
             context.load_verify_locations(cadata=authorities)

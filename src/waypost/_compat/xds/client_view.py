@@ -24,8 +24,6 @@ user agent must get no outlier detection.
 
 
 class ClientView:
-    """The resources for one stream."""
-
     def __init__(self, source: ResourceCache | FilteredResources, namespace: str) -> None:
         self.namespace = namespace
         """The client's default namespace, which its first request may replace."""
@@ -34,20 +32,16 @@ class ClientView:
         """The client's id and user agent, from its first request."""
 
     def awaits_site(self, name: str) -> bool:
-        """Return True if the endpoints are unknown until a remote site has been copied."""
         return self._source.awaits_site(full_resource(name, self.namespace))
 
     def lists(self, name: str) -> bool:
-        """Return True if a wildcard subscription includes this name."""
         full = full_resource(name, self.namespace)
         return short_resource(full, self.namespace) == name and self._source.lists(full)
 
     def names(self) -> Iterable[str]:
-        """Return the names of the services that a wildcard subscription includes."""
         return (short_resource(name, self.namespace) for name in self._source.names())
 
     def further_clusters(self, service: ServiceName) -> list[str]:
-        """Return the names of Envoy's clusters for a service, except for the plain name."""
         names = self._source.further_clusters(service)
         return [short_resource(name, self.namespace) for name in names]
 

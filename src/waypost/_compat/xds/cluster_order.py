@@ -14,8 +14,6 @@ from waypost.model import ServiceName
 
 
 class ClusterOrder:
-    """The pending consequences of the changes to one stream's clusters."""
-
     __slots__ = ("_further", "delays_routes", "replaced", "retired")
 
     def __init__(self) -> None:

@@ -31,8 +31,6 @@ The dependency graph omits proxies, because it would have to connect them to eve
 
 
 class XdsConsumer:
-    """The client of one stream."""
-
     def __init__(
         self,
         registry: NodeRegistry,

@@ -70,7 +70,6 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         return refusal
 
     def _begin_subscription(self, request: DeltaRequest) -> None:
-        """Handle the client's first request for a resource type."""
         subscription = _DeltaSubscription(request.kind)
         self._subscriptions[request.kind] = subscription
         self._subscribe(subscription, request)

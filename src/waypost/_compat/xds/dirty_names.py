@@ -40,7 +40,6 @@ class DirtyNames:
         self._extra_size = 0
 
     def __bool__(self) -> bool:
-        """Return True if a name is waiting for a step."""
         return bool(self._names)
 
     # Adding names

@@ -57,8 +57,6 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
-    """A group of endpoints that have the same site, zone, weight and version."""
-
     zone: str
     sub_zone: str
     weight: int
@@ -185,7 +183,6 @@ def numeric(host: str) -> str:
 
 
 def _integer_weights(weights: list[float]) -> list[int]:
-    """Scale weights to positive integers."""
     factor = 1.0 if all(float(weight).is_integer() for weight in weights) else _FRACTION
 
     total = sum(weights) * factor

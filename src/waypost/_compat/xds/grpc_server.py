@@ -122,7 +122,6 @@ class _Methods(grpc.GenericRpcHandler):
 
 
 def metadata_of(context: Context) -> dict[str, str]:
-    """Return the text entries of a stream's metadata."""
     sent = context.invocation_metadata() or ()
     return {name: value for name, value in sent if isinstance(value, str)}
 

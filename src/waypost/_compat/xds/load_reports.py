@@ -24,18 +24,14 @@ from waypost.model._limits import STRING_CHARS_MAX
 _AGE_S_MAX: Final = 3600
 """The longest period of a report. The node retains no older traffic."""
 _SUCCESS: Final = ""
-"""The status under which a successful attempt is counted."""
 _ITEM_COST: Final = 2
 """The number of log entries that take as long to read as a cluster or a locality."""
 
 
 class LoadReports(ReportReader):
-    """The load reports of one gRPC client."""
-
     source = "grpc"
 
     def request(self, interval_s: float) -> bytes:
-        """Return the message that requests the reports of all clusters."""
         fields = {"load_reporting_interval": duration(interval_s), "send_all_clusters": True}
         return encode("envoy.service.load_stats.v3.LoadStatsResponse", fields)
 

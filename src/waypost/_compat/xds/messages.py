@@ -68,7 +68,6 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
 
 
 def encode_sotw(response: Response, version: str) -> Iterator[bytes]:
-    """Yield the parts of a discovery response."""
     header = {"version_info": version, "type_url": response.kind, "nonce": response.nonce}
     yield encode(SOTW_RESPONSE, header)
     for start in range(0, len(response.resources), NAMES_AT_ONCE):
@@ -77,7 +76,6 @@ def encode_sotw(response: Response, version: str) -> Iterator[bytes]:
 
 
 def encode_delta(response: Response, version: str) -> Iterator[bytes]:
-    """Yield the parts of a delta discovery response."""
     header = {"system_version_info": version, "type_url": response.kind, "nonce": response.nonce}
     yield encode(DELTA_RESPONSE, header)
     for resource in response.resources:
@@ -92,7 +90,6 @@ def _error(message: Any) -> str | None:
 
 
 def client_of(message: Any) -> str:
-    """Return the name in a message's ``node`` field."""
     node = message.node
     return shortened(" ".join(filter(None, (node.id, node.user_agent_name))), TEXT_CHARS_MAX)
 

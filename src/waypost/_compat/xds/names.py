@@ -59,7 +59,6 @@ _parse_cached: Final = name_cache(_CACHED)(_parse)
 
 
 def variant_of(name: str) -> Variant:
-    """Return the variant that a resource name selects."""
     suffix = name.partition(":")[2]
     if suffix == HTTP2:
         return HTTP2
@@ -106,7 +105,6 @@ def _renamed(name: str, convert: Callable[[str, str], str], namespace: str) -> s
 
 
 def sub_zone_of(version: str, weight: int) -> str:
-    """Return the sub-zone for the instances of one version and weight."""
     return f"version-{version}-weight-{weight}"
 
 

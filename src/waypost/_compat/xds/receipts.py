@@ -55,7 +55,6 @@ class Receipts:
         return Receipt(names, self._pending, done)
 
     def note_looked_up(self, name: str) -> None:
-        """Record that the current state of a resource has been looked up."""
         for receipt in self._pending:
             receipt.unread.discard(name)
 

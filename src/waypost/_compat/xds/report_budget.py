@@ -63,7 +63,6 @@ class ReportBudget:
 
     @contextlib.contextmanager
     def opened(self, account: str) -> Generator[None]:
-        """Count a stream during a ``with`` block, or raise ``Overloaded``."""
         if self._streams.total >= STREAMS_MAX:
             raise Overloaded(
                 f"This node has reached its limit of {STREAMS_MAX} streams of reports. Try another "

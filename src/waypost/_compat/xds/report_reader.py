@@ -28,8 +28,6 @@ AddressesOf = Callable[[ServiceName], Steps[ServiceAddresses] | None]
 
 
 class ReportReader(ABC):
-    """Counts the calls in the messages of one stream."""
-
     source: ClassVar[TrafficSource]
 
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
@@ -70,5 +68,4 @@ class ReportReader(ABC):
         """
 
     def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:
-        """Return the reports for everything that was counted, and reset the counts."""
         return self.tally.take_reports(self.source, consumer, period_ms)

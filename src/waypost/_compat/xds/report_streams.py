@@ -47,7 +47,6 @@ REPORT_METHODS: Final[dict[tuple[str, str], type[ReportReader]]] = {
 _OFTEN_S: Final = 0.25
 """The gap between two messages below which a stream sends often. Envoy's timer takes a second."""
 _MESSAGE_COST: Final = 80
-"""The cost of receiving a small message."""
 _BYTES_PER_COST: Final = 1_024
 """The number of bytes that have a cost of 1 to decrypt, receive and parse."""
 _LEEWAY: Final = 1.3
@@ -98,7 +97,6 @@ class ReportStream:
         """The interval that was requested from the client, or None if it chooses its own."""
 
     async def run(self, context: _Context) -> None:
-        """Read the stream until the client closes it."""
         await context.send_initial_metadata(())
         interval_s = self._wanted_interval_s()
         if request := self._reader.request(interval_s):
@@ -144,7 +142,6 @@ class ReportStream:
             raise Unavailable("The interval between load reports has changed. Reconnect.")
 
     async def _receive(self, data: bytes) -> None:
-        """Count the calls in one message, as far as the budget allows."""
         size = len(data)
         if size > REPORT_BYTES_MAX:
             raise Invalid(
@@ -216,7 +213,6 @@ class ReportStream:
                 self._report()
 
     def _report(self) -> None:
-        """Pass the counts of the current period to the traffic store, if there are any."""
         began_s = self._period_began_s
         self._period_began_s = None
         self._has_counts.clear()

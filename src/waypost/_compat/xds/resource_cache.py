@@ -170,12 +170,10 @@ class ResourceCache:
         return self._catalog().call_settings(service)
 
     def awaits_site(self, full_name: str) -> bool:
-        """Return True if the endpoints are unknown until a remote site has been copied."""
         service = service_of(full_name)
         return bool(service and self._missing_sites(service))
 
     def further_clusters(self, service: ServiceName) -> list[str]:
-        """Return the name of Envoy's additional HTTP/2 cluster, if the service is listed."""
         return [name_of(service, HTTP2)] if self.lists(name_of(service)) else []
 
     def lists(self, full_name: str) -> bool:
@@ -199,13 +197,11 @@ class ResourceCache:
         return map(name_of, self._catalog().service_names())
 
     def forget(self, services: Iterable[ServiceName]) -> None:
-        """Remove the cached resources of services that have changed."""
         for service in services:
             self._cache.pop(service, None)
             self._assignments.forget(service)
 
     def forget_all(self) -> None:
-        """Clear the cache."""
         self._cache.clear()
         self._assignments.clear()
 
@@ -242,17 +238,13 @@ class FilteredResources:
         return self._whole.call_settings(service) if is_shown else NO_CALL_SETTINGS
 
     def further_clusters(self, service: ServiceName) -> list[str]:
-        """Return the name of Envoy's additional HTTP/2 cluster, if the service is listed."""
         return self._whole.further_clusters(service) if self._catalog().shows(service) else []
 
     def awaits_site(self, full_name: str) -> bool:
-        """Return True if the endpoints are unknown until a remote site has been copied."""
         return self._whole.awaits_site(full_name) and self._catalog().shows(service_of(full_name))
 
     def lists(self, full_name: str) -> bool:
-        """Return True if a wildcard subscription includes this name."""
         return self._catalog().shows(service_of(full_name)) and self._whole.lists(full_name)
 
     def names(self) -> Iterable[str]:
-        """Return the resource names of all visible services."""
         return map(name_of, self._catalog().service_names())

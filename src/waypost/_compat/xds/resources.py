@@ -77,8 +77,6 @@ def short(kind: Kind) -> str:
 
 
 class Resource(msgspec.Struct, frozen=True, gc=False):
-    """An encoded resource, ready to be included in a response."""
-
     name: str
     version: str
     body: bytes
@@ -89,7 +87,6 @@ class Assignments(msgspec.Struct, frozen=True):
     """The data from the catalog that a resource depends on."""
 
     localities: tuple[bytes, ...] = ()
-    """The encoded localities of a service."""
     has_peers: bool = False
     """Whether the localities have several endpoints."""
     grpc_localities: tuple[bytes, ...] = ()

@@ -17,8 +17,6 @@ The value is far below gRPC's default message size limit of 4 MB.
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):
-    """A discovery response, before encoding."""
-
     kind: Kind
     nonce: str
     """The id of the response, which the client repeats in its ACK or NACK."""

@@ -23,7 +23,6 @@ ANY: Final = "google.protobuf.Any"
 
 
 def _protobuf(module: str) -> Any:
-    """Import a module of protobuf, which has no type hints."""
     return import_module(f"google.protobuf.{module}")
 
 
@@ -55,7 +54,6 @@ _DecodeError: Final[Any] = _protobuf("message").DecodeError
 
 
 def class_of(kind: str) -> Any:
-    """Return the class for a message's full name or type URL."""
     return _CLASSES[kind.removeprefix(TYPE_PREFIX)]
 
 
@@ -66,7 +64,6 @@ def encode(kind: str, fields: Message) -> bytes:
 
 
 def parse(kind: str, data: bytes) -> Any:
-    """Parse a message, or raise ``Invalid``."""
     try:
         return class_of(kind).FromString(data)
     except _DecodeError:
@@ -74,11 +71,9 @@ def parse(kind: str, data: bytes) -> Any:
 
 
 def pack(name: str, fields: Message) -> Any:
-    """Return an ``Any`` that contains a message with this full name."""
     return class_of(ANY)(type_url=TYPE_PREFIX + name, value=encode(name, fields))
 
 
 def duration(seconds: float) -> Message:
-    """Return the fields of a ``Duration``."""
     whole, nanos = divmod(round(seconds * 10**9), 10**9)
     return {"seconds": whole, "nanos": nanos}

@@ -72,8 +72,6 @@ If no node has a quorum, all clients reconnect this often. The node still serves
 
 
 class _Origin(NamedTuple):
-    """Where a stream comes from."""
-
     host: str
     is_exposed: bool
     """True if the stream's data crosses the network without TLS."""
@@ -89,8 +87,6 @@ def _as_tunneled(context: Context) -> TunneledCall | None:
 
 
 class XdsServer:
-    """The xDS server of one node."""
-
     def __init__(self, node: Node, features: Features, host: str) -> None:
         self._node = node
         self._features = features
@@ -135,7 +131,6 @@ class XdsServer:
         certificate: ServerCertificate,
         handshakes: HandshakeQueue,
     ) -> tuple[str, int]:
-        """Start listening for TLS on a separate port, and return the bound host and port."""
         inner_port = await self._start_grpc(INNER_HOST, 0, is_behind_front=True)
         context = partial(certificate.context, "h2", self._certificates.request_certificate)
         self._front = Front(self._registry.connection_tracker, inner_port, context)
@@ -197,7 +192,6 @@ class XdsServer:
     async def _serve_discovery(
         self, protocol: type[SotwStream | DeltaStream], context: Context, *, is_behind_front: bool
     ) -> None:
-        """Serve a discovery stream until the client disconnects or the server stops."""
         async with ending_with_status(context):
             handler = None
             try:
@@ -223,7 +217,6 @@ class XdsServer:
         )
 
     def _resources_for(self, principal: Principal | None) -> ResourceCache | FilteredResources:
-        """Return the resources that a principal may see."""
         if principal is None:
             return self.streams.cache
         view = self._registry.view(principal).across_sites()
@@ -236,7 +229,6 @@ class XdsServer:
     async def _read_reports(
         self, reader: type[ReportReader], context: Context, *, is_behind_front: bool
     ) -> None:
-        """Read a stream of reports until the client closes it."""
         async with ending_with_status(context):
             limit_name = "xDS report streams"
             with self._admit(context, limit_name, is_behind_front=is_behind_front) as client:

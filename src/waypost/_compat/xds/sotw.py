@@ -59,8 +59,6 @@ class _SotwSubscription(Subscription[Resource]):
 
 
 class SotwStream(XdsStream[_SotwSubscription]):
-    """The protocol state of one state-of-the-world stream."""
-
     def receive(self, request: SotwRequest) -> Nack | None:
         """Process a request. If the client rejected the last response, return a ``Nack``."""
         if request.kind not in IN_ORDER:
@@ -129,7 +127,6 @@ class SotwStream(XdsStream[_SotwSubscription]):
         return bool(dropped or added) or is_wildcard != was_wildcard
 
     def _compose(self, subscription: _SotwSubscription) -> Response | None:
-        """Take one step, and return a response if one is complete."""
         if subscription.kind in FULL_STATE_KINDS:
             return self._compose_full_state(subscription)
         return self._compose_changes(subscription)
@@ -181,7 +178,6 @@ class SotwStream(XdsStream[_SotwSubscription]):
         return None
 
     def _respond(self, subscription: _SotwSubscription, resources: list[Resource]) -> Response:
-        """Return a response with a new nonce."""
         subscription.must_respond = False
         self._nonce += 1
         return Response(subscription.kind, str(self._nonce), resources)

@@ -48,7 +48,6 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
     @property
     def endpoints(self) -> _SubscriptionT | None:
-        """The subscription to endpoints, if the client has one."""
         return self._subscriptions.get(EDS)
 
     def ignores(self, kind: Kind) -> bool:

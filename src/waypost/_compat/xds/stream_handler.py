@@ -87,10 +87,8 @@ class StreamHandler:
         """The name that the client has given itself, or "" until a request contains one."""
         self._is_first_request = True
         self._wake_writer = asyncio.Event()
-        """Set when the writer should check for pending responses."""
 
     def wake(self) -> None:
-        """Wake the writer to check for pending responses."""
         self._wake_writer.set()
 
     def close(self) -> None:
@@ -187,7 +185,6 @@ class StreamHandler:
         self._is_first_request = False
 
     async def _write(self) -> None:
-        """Send the pending responses each time that the writer is woken."""
         principal = self._client.principal
         grants = None if principal is None else principal.identity.grants
         while True:

@@ -62,23 +62,15 @@ class OpenStream(Protocol):
     """The interface that ``XdsStreams`` uses to notify an open stream."""
 
     @property
-    def stream(self) -> SotwStream | DeltaStream:
-        """The stream's protocol state."""
-        ...
+    def stream(self) -> SotwStream | DeltaStream: ...
 
     @property
-    def consumer(self) -> XdsConsumer:
-        """The stream's client."""
-        ...
+    def consumer(self) -> XdsConsumer: ...
 
-    def wake(self) -> None:
-        """Wake the stream to check for pending responses."""
-        ...
+    def wake(self) -> None: ...
 
 
 class XdsStreams:
-    """The open xDS streams of one node, which share a single watch on the registry."""
-
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
         across = reads.across_sites()

@@ -168,14 +168,12 @@ class Subscription(Generic[_Sent]):
             self.sent.pop(name, None)
 
     def begin_wildcard(self, source: Source) -> None:
-        """Start a wildcard subscription."""
         self.is_wildcard = True
         self.must_respond = True
         if self.wants_all_clusters:
             self.dirty.set_backlog(source.names())
 
     def end_wildcard(self) -> None:
-        """End the wildcard subscription, if there is one."""
         if self.is_wildcard:
             self.is_wildcard = False
             self.dirty.clear_backlog()
@@ -219,7 +217,6 @@ class Subscription(Generic[_Sent]):
         return self.dirty.add_changed(changed)
 
     def touch_all(self, source: Source) -> None:
-        """Mark every resource as dirty."""
         self.dirty.add_all(self.names)
         self.dirty.add_all(self.sent)
         if self.wants_all_clusters:

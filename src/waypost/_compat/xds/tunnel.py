@@ -50,8 +50,6 @@ _DISCARD_BYTES: Final = 1 << 16
 
 
 class Opening(msgspec.Struct, frozen=True, array_like=True):
-    """The body of ``OPEN``."""
-
     method: str
     """The gRPC method, as ``SERVICE/METHOD``."""
     token: str
@@ -61,8 +59,6 @@ class Opening(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Status(msgspec.Struct, frozen=True, array_like=True):
-    """The body of ``STATUS``."""
-
     code: str = "OK"
     """The name of a gRPC status code."""
     details: str = ""
@@ -85,7 +81,6 @@ class Tunnel:
         return msgspec.msgpack.decode(await self.read_body(size), type=Status)
 
     async def read_header(self) -> tuple[int, int]:
-        """Return the type and the size of the next frame."""
         kind, size = _HEADER.unpack(await self.read_body(_HEADER.size))
         return kind, size
 

@@ -27,7 +27,6 @@ class Versions:
         return f"{self._node.cluster}.{self._node.revision}"
 
     async def wait_for(self, version: str) -> None:
-        """Wait until this node has reached the version that the client last received."""
         cluster, _, revision = version.rpartition(".")
         is_revision = revision.isdecimal() and len(revision) <= _REVISION_DIGITS_MAX
         # A single node cannot lag behind a leader. If its revision is lower than the client's

@@ -44,7 +44,6 @@ class EtcdBackend(SingleWrites):
         self._client: EtcdClient
 
     async def follow(self) -> None:
-        """Connect to etcd, and keep the view up to date until the connection fails."""
         urls = self.location.urls
         user, password = self.location.login()
         first = self.attempts % len(urls)  # Each failed attempt moves on to the next server.
@@ -105,7 +104,6 @@ class EtcdBackend(SingleWrites):
                 self.show(old, known.get(key, []))
 
     def _read(self, pair: rpc.KeyValue) -> list[BackendEntry]:
-        """Return a list with a key's entry, or an empty list if the key is unreadable."""
         entries: list[BackendEntry] = []
         # ``reading`` suppresses a parse error, and records it under the key in ``self.unreadable``.
         with self.reading(pair.key.decode(errors="replace")):

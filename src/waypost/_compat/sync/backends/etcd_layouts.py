@@ -155,4 +155,3 @@ LAYOUTS: Final = {
     "go-zero": (_from_go_zero, _to_go_zero),
     "dynamo": (_from_dynamo, _to_dynamo),
 }
-"""The decoder and the encoder of each layout."""

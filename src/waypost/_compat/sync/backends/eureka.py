@@ -88,7 +88,6 @@ class EurekaBackend(HttpBackend):
         await self.request("PUT", _path_of(entry))
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
-        """Return the entry that a poll would find after ``copy`` is written."""
         if "/" in app_of(copy.instance.service):
             raise Invalid("A Eureka application name must not contain a slash.")
         return _entry_of(_fields_of(copy))

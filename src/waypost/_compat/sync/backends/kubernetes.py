@@ -197,7 +197,6 @@ class KubernetesBackend(SingleWrites):
         return entries
 
     def _main_port_of_copy(self, ports: dict[str, int]) -> int:
-        """Find the main port among the ports that ``_ports_for`` has written."""
         for name in (_UNNAMED, self._port_name):
             if name in ports:
                 return ports[name]
@@ -234,7 +233,6 @@ class KubernetesBackend(SingleWrites):
         return ports
 
     def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
-        """Build the EndpointSlice for a copy, or raise ``Invalid``."""
         instance = copy.instance
         service = self._service_name_for(instance)
 
@@ -267,7 +265,6 @@ class KubernetesBackend(SingleWrites):
         )
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
-        """Return the entry that the sync would read back after writing ``copy``."""
         return self._copies_in(self._slice_of(copy))[0]
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
@@ -396,7 +393,6 @@ def _pod_of(endpoint: Endpoint) -> str:
 
 
 def _ports_of(endpoint_slice: EndpointSlice) -> dict[str, int]:
-    """Return the port numbers by name."""
     return {port.name or _UNNAMED: port.port for port in endpoint_slice.ports or () if port.port}
 
 

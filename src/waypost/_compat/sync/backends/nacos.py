@@ -121,7 +121,6 @@ class NacosBackend(HttpBackend):
         raise Unauthenticated("The Nacos login failed. Check the USER:PASSWORD in the token file.")
 
     async def _read(self) -> None:
-        """Poll all services once, and show their instances."""
         previous_entries, previous_owners = self._previous_poll()
         # Also query every service from the previous poll. If the service list changes between
         # pages, a service can be missing from the list, and its instances would wrongly be treated
@@ -338,7 +337,6 @@ def _precedence(entry: BackendEntry) -> tuple[bool, bool, str]:
 
 
 def _entry_of(name: NacosName, host: Host, service: ServiceName) -> BackendEntry:
-    """Convert a Nacos instance to an entry of the Waypost service ``service``."""
     # Ignore Nacos's own instance id. The sync cannot set it through the HTTP API, so it would
     # always differ from the expected value.
     host = replace(host, instance_id=None)

@@ -241,7 +241,6 @@ class WaypostBackend(Backend):
 
 
 def _commands(step: SyncStep) -> list[ClientCommand]:
-    """Return the commands that add, update or remove a copy."""
     instance = step.entry.instance
     health = step.entry.health
     if not step.is_put:

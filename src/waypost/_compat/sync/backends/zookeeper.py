@@ -199,7 +199,6 @@ class ZookeeperBackend(SingleWrites):
         return from_dubbo(path) if self._is_dubbo else from_curator(path, data)
 
     def _node_of(self, copy: BackendEntry) -> tuple[str, bytes]:
-        """Return the path and the data of the znode that stores a copy."""
         if self._is_dubbo:
             parts = to_dubbo(copy.instance)
             data = b""
