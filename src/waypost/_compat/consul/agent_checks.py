@@ -21,7 +21,7 @@ from waypost._compat.consul.call import Call
 from waypost._compat.consul.check_forms import CheckForm, WantedCheck, read_check, read_status
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.nomad import acting_as_job, find_job_check
-from waypost._compat.consul.registration import CheckOwner, put_check
+from waypost._compat.consul.registration import CheckParent, put_check
 from waypost._net.ip import read_address
 from waypost._protocol.health_checks import (
     DIALLED_KINDS,
@@ -67,7 +67,7 @@ async def _register_service_check(call: Call, agent: Agent, form: CheckForm) -> 
 
     want = build_check(call, agent, form, form.check_id, form.name)
     existing = agent.find_own_check(form.check_id)
-    commands = put_check(existing, CheckOwner.of_instance(record.instance), want)
+    commands = put_check(existing, CheckParent.of_instance(record.instance), want)
     with acting_as_job(call, agent.node, record.instance):
         await call.write(commands)
 
@@ -82,7 +82,7 @@ async def _register_node_check(call: Call, agent: Agent, form: CheckForm) -> Non
         commands.append(PutNode(NodeEntry(agent.node, agent.address)))
 
     existing = agent.find_own_check(form.check_id)
-    commands += put_check(existing, CheckOwner(node=agent.node), want)
+    commands += put_check(existing, CheckParent(node=agent.node), want)
     await call.write(commands)
 
 
@@ -141,7 +141,7 @@ async def deregister_check(call: Call) -> BufferedResponse:
     agent = Agent(call)
     state = await _require_check(call, agent)
     with agent.with_permission_for(state):
-        await call.write([DropCheck(*CheckOwner.of_check(state), state.check.id)])
+        await call.write([DropCheck(*CheckParent.of_check(state), state.check.id)])
     return _EMPTY
 
 

@@ -22,7 +22,7 @@ from waypost._compat.consul.errors import USE_AGENT, ConsulError
 from waypost._compat.consul.names import node_of, service_id_of
 from waypost._compat.consul.nomad import acting_as_job, is_of_job, with_job_permission
 from waypost._compat.consul.precedence import services_on
-from waypost._compat.consul.registration import CheckOwner, put_check, remove_same_id
+from waypost._compat.consul.registration import CheckParent, put_check, remove_same_id
 from waypost._compat.consul.service_forms import (
     ServiceForm,
     WantedService,
@@ -88,13 +88,13 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
         )
 
     register = Register(instance)
-    owner = CheckOwner(service=want.service, instance_id=instance_id)
+    parent = CheckParent(service=want.service, instance_id=instance_id)
     commands = [*_node_commands(agent, address), register]
-    commands += _put_checks(call, agent, want, forms, owner, stored_checks)
+    commands += _put_checks(call, agent, want, forms, parent, stored_checks)
     if call.query.is_set("replace-existing-checks"):
         sent_ids = {check_id for check_id, _ in forms}
         obsolete_ids = stored_checks.keys() - sent_ids
-        commands += [DropCheck(*owner, check_id) for check_id in sorted(obsolete_ids)]
+        commands += [DropCheck(*parent, check_id) for check_id in sorted(obsolete_ids)]
     commands += remove_same_id(catalog, agent.node, want)
 
     if agent.is_nomad:
@@ -120,7 +120,7 @@ def _put_checks(
     agent: Agent,
     want: WantedService,
     forms: list[tuple[str, CheckForm]],
-    owner: CheckOwner,
+    parent: CheckParent,
     stored_checks: Mapping[str, CheckState],
 ) -> list[Command]:
     """Return the commands that add the checks in a service's registration, or replace them."""
@@ -134,7 +134,7 @@ def _put_checks(
         if existing is None and has_id_from_client:
             # Unlike a generated id, this id may belong to another service on the node.
             existing = agent.find_own_check(check_id)
-        commands += put_check(existing, owner, wanted_check)
+        commands += put_check(existing, parent, wanted_check)
     return commands
 
 
@@ -242,7 +242,7 @@ async def _begin_maintenance(
 
     check_id = _maintenance_check_id(instance)
     check = Check(id=check_id, name="Service Maintenance Mode", kind="manual", notes=reason)
-    await call.write([PutCheck(*CheckOwner.of_instance(instance), check, "critical")])
+    await call.write([PutCheck(*CheckParent.of_instance(instance), check, "critical")])
 
 
 async def _end_maintenance(call: Call, instance: Instance) -> None:
@@ -254,7 +254,7 @@ async def _end_maintenance(call: Call, instance: Instance) -> None:
     check_id = _maintenance_check_id(instance)
     states = call.reads.catalog.checks.own(key)
     if any(state.check.id == check_id for state in states):
-        commands.append(DropCheck(*CheckOwner.of_instance(instance), check_id))
+        commands.append(DropCheck(*CheckParent.of_instance(instance), check_id))
 
     # A draining instance is reported to Consul clients as being in maintenance mode. Disabling
     # maintenance mode must therefore also end the drain. A drain that an operator's override causes
@@ -272,17 +272,17 @@ def _maintenance_check_id(instance: Instance) -> str:
 async def node_maintenance(call: Call) -> BufferedResponse:
     is_on, reason = _read_maintenance(call, "node")
     agent = Agent(call)
-    owner = CheckOwner(node=agent.node)
+    parent = CheckParent(node=agent.node)
 
     if is_on:
         check = Check(
             id=NODE_MAINTENANCE, name="Node Maintenance Mode", kind="manual", notes=reason
         )
-        await call.write([PutCheck(*owner, check, "critical")])
+        await call.write([PutCheck(*parent, check, "critical")])
     else:
         states = call.reads.catalog.checks.of_node(agent.node)
         if any(state.check.id == NODE_MAINTENANCE for state in states):
-            await call.write([DropCheck(*owner, NODE_MAINTENANCE)])
+            await call.write([DropCheck(*parent, NODE_MAINTENANCE)])
     return _EMPTY
 
 

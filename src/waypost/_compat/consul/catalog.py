@@ -41,7 +41,7 @@ from waypost._compat.consul.lookups import Lookup
 from waypost._compat.consul.names import service_of
 from waypost._compat.consul.precedence import may_change, put_by_id, rank_of
 from waypost._compat.consul.registration import (
-    CheckOwner,
+    CheckParent,
     choose_instance_id,
     put_check,
     remove_same_id,
@@ -289,11 +289,11 @@ async def _register(call: Call, form: RegisterForm) -> None:
 
     # The instance that each Consul service id in the request refers to. It must include the
     # request's own service, which is not in the catalog yet.
-    instances: dict[str, CheckOwner] = {}
+    instances: dict[str, CheckParent] = {}
     service_commands: list[Command] = []
     if form.service is not None:
         new_service = _prepare_service(call, form, form.service)
-        instances[new_service.service_id] = new_service.as_owner
+        instances[new_service.service_id] = new_service.as_parent
         service_commands = new_service.commands
 
     failing_node_checks: list[Command] = []
@@ -306,11 +306,11 @@ async def _register(call: Call, form: RegisterForm) -> None:
 
         if check.serviceid and check.serviceid not in instances:
             instances[check.serviceid] = await _find_instance(call, form.node, check.serviceid)
-        owner = instances[check.serviceid] if check.serviceid else CheckOwner(node=form.node)
+        parent = instances[check.serviceid] if check.serviceid else CheckParent(node=form.node)
 
         is_failing_node_check = not check.serviceid and check.status != "passing"
         group = failing_node_checks if is_failing_node_check else other_checks
-        group.extend(_check_commands(call, form.node, owner, check))
+        group.extend(_check_commands(call, form.node, parent, check))
 
     # A node's failing checks precede the service, so that watchers never see it as passing.
     commands = [*node_commands, *failing_node_checks, *service_commands, *other_checks]
@@ -341,8 +341,8 @@ class _NewService(NamedTuple):
     """The service in a registration, before it is written."""
 
     service_id: str
-    as_owner: CheckOwner
-    """The owner for the checks in the same request that refer to ``service_id``."""
+    as_parent: CheckParent
+    """The parent for the checks in the same request that refer to ``service_id``."""
     commands: list[Command]
 
 
@@ -356,28 +356,28 @@ def _prepare_service(call: Call, form: RegisterForm, service: ServiceForm) -> _N
 
     removals = remove_same_id(catalog, form.node, want)
     instance = want.instance(instance_id, form.node, address)
-    owner = CheckOwner(service=want.service, instance_id=instance_id)
-    return _NewService(want.service_id, owner, [*removals, Register(instance)])
+    parent = CheckParent(service=want.service, instance_id=instance_id)
+    return _NewService(want.service_id, parent, [*removals, Register(instance)])
 
 
-async def _find_instance(call: Call, node: str, service_id: str) -> CheckOwner:
+async def _find_instance(call: Call, node: str, service_id: str) -> CheckParent:
     """Return the registered instance that a check's ``ServiceID`` refers to."""
     records = await call.state.on_node(node, service_id)
     if not records:
         raise ConsulError(500, f'ServiceID "{service_id[:200]}" is not registered on the node.')
-    return CheckOwner.of_instance(records[0].instance)
+    return CheckParent.of_instance(records[0].instance)
 
 
-def _check_commands(call: Call, node: str, owner: CheckOwner, form: CheckForm) -> list[Command]:
+def _check_commands(call: Call, node: str, parent: CheckParent, form: CheckForm) -> list[Command]:
     """Return the commands that attach a check to a service or node.
 
-    Check ids are unique per node, so the check is removed from any previous owner that the client
+    Check ids are unique per node, so the check is removed from any previous parent that the client
     may change.
     """
     status = read_status(form.status, "critical")
     existing = own_check(call.reads.catalog, node, form.check_id)
     want = WantedCheck(reported_check(form, form.check_id), status, form.output)
-    return put_check(existing, owner, want)
+    return put_check(existing, parent, want)
 
 
 async def deregister(call: Call) -> BufferedResponse:
@@ -406,7 +406,7 @@ def _check_removal(call: Call, node: str, check_id: str) -> list[Command]:
     state = nearest_check(call.reads.catalog, node, check_id)
     if state is None:
         return []
-    return [DropCheck(*CheckOwner.of_check(state), check_id)]
+    return [DropCheck(*CheckParent.of_check(state), check_id)]
 
 
 async def _service_removal(call: Call, node: str, service_id: str) -> list[Command]:

@@ -20,7 +20,7 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
 
-class CheckOwner(NamedTuple):
+class CheckParent(NamedTuple):
     """The instance or the node that a check belongs to. The fields of the other kind are empty.
 
     The fields are in the order in which the commands ``PutCheck`` and ``DropCheck`` take them.
@@ -31,12 +31,12 @@ class CheckOwner(NamedTuple):
     node: str = ""
 
     @staticmethod
-    def of_instance(instance: Instance) -> "CheckOwner":
-        return CheckOwner(service=instance.service, instance_id=instance.id)
+    def of_instance(instance: Instance) -> "CheckParent":
+        return CheckParent(service=instance.service, instance_id=instance.id)
 
     @staticmethod
-    def of_check(state: CheckState) -> "CheckOwner":
-        return CheckOwner(state.service, state.id, state.node)
+    def of_check(state: CheckState) -> "CheckParent":
+        return CheckParent(state.service, state.id, state.node)
 
 
 def choose_instance_id(
@@ -70,11 +70,11 @@ def remove_same_id(catalog: CatalogReader, node: str, want: WantedService) -> li
     return [Deregister(*key_of(record)) for record in others if may_change(catalog, record)]
 
 
-def put_check(existing: CheckState | None, owner: CheckOwner, want: WantedCheck) -> list[Command]:
+def put_check(existing: CheckState | None, parent: CheckParent, want: WantedCheck) -> list[Command]:
     """Return the commands that attach a check to an instance or a node.
 
     ``existing`` is the check that already has the same id on the node, if any. If it has another
-    owner, it is removed from there. Its status and output are preserved, unless the new check is a
+    parent, it is removed from there. Its status and output are preserved, unless the new check is a
     manual check.
     """
     check = want.check
@@ -83,15 +83,15 @@ def put_check(existing: CheckState | None, owner: CheckOwner, want: WantedCheck)
     # previous status.
     keeps_status = existing is not None and check.kind != "manual"
 
-    if existing is None or CheckOwner.of_check(existing) == owner:
+    if existing is None or CheckParent.of_check(existing) == parent:
         # With the status "", an existing check keeps its status and a new one starts as critical.
-        return [PutCheck(*owner, check, "" if keeps_status else status, want.output)]
+        return [PutCheck(*parent, check, "" if keeps_status else status, want.output)]
 
-    # The check moves to another owner, so its status and output must be copied.
+    # The check moves to another parent, so its status and output must be copied.
     return [
-        DropCheck(*CheckOwner.of_check(existing), check.id),
+        DropCheck(*CheckParent.of_check(existing), check.id),
         PutCheck(
-            *owner,
+            *parent,
             check,
             status=existing.status if keeps_status else status,
             output=existing.output if keeps_status else want.output,

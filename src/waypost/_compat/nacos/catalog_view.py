@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
 from waypost._compat.nacos.cache_budget import CacheBudget
-from waypost._compat.nacos.host_finder import owner_of
+from waypost._compat.nacos.host_finder import claimant_of
 from waypost._compat.nacos.host_list import HostList, HostsAcrossSites, split_site
 from waypost._compat.nacos.names import NacosName, name_of, read_name
 from waypost._compat.nacos.namespaces import namespace_for
@@ -99,7 +99,7 @@ class CatalogView:
             rows = self._reads.catalog.rows(service)
             if not rows:
                 continue
-            name = owner_of(rows) or name_of(unpack(rows[0]).instance)
+            name = claimant_of(rows) or name_of(unpack(rows[0]).instance)
             if name and service in _visible_services(principal, name):
                 names.add(name)
         return names

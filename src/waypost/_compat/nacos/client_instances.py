@@ -67,12 +67,12 @@ class ClientInstances:
     # The fast path
 
     def offer(
-        self, call: int, request: Message, principal: Principal | None, owner: OutcomeReceiver
+        self, call: int, request: Message, principal: Principal | None, receiver: OutcomeReceiver
     ) -> bool:
         """Submit a simple registration to the log. Return False if it needs the slow path.
 
-        The node calls ``owner.completed`` or ``owner.failed`` with the id ``call``. It may call
-        ``owner.failed`` before this method returns.
+        The node calls ``receiver.completed`` or ``receiver.failed`` with the id ``call``. It may
+        call ``receiver.failed`` before this method returns.
         """
         if type(request) is not InstanceRequest:
             return False
@@ -100,15 +100,15 @@ class ClientInstances:
         if principal is not None:
             principal.require(commands)
 
-        # Record the write first, because a refusal calls ``owner.failed`` during the submission.
+        # Record the write first, because a refusal calls ``receiver.failed`` during the submission.
         self.writes.offers += 1
         self.writes.offered_names[call] = name
         self.writes.offered_by[call] = principal
 
         if principal is None:
-            self._node.offer(encode_part(commands), owner, call, None, NACOS)
+            self._node.offer(encode_part(commands), receiver, call, None, NACOS)
         else:
-            principal.offer(commands, owner, call)
+            principal.offer(commands, receiver, call)
         return True
 
     # The slow path

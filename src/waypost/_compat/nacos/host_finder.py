@@ -2,7 +2,7 @@
 
 Nacos calls an instance a *host*. A Nacos name maps to two Waypost services: ``name.plain``, such as
 ``orders``, and ``name.hashed``, such as ``orders-3f9a2c71``. Several Nacos names can have the same
-plain name, for example ``orders`` and ``Orders``. The first to register there *owns* it, and the
+plain name, for example ``orders`` and ``Orders``. The first to register there *claims* it, and the
 others use their hashed names.
 
 The catalog stores each record as an encoded *row*. To save time, the code below searches a row for
@@ -27,10 +27,10 @@ from waypost.model import NACOS_NAME_KEY, NO_PORT, InstanceKey, Record, ServiceN
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
-def owner_of(rows: Iterable[Row]) -> NacosName | None:
-    """Return the Nacos name that owns a service.
+def claimant_of(rows: Iterable[Row]) -> NacosName | None:
+    """Return the Nacos name that claims a service.
 
-    The owner is the name used by the oldest instance that was registered through the Nacos API.
+    The claimant is the name used by the oldest instance that was registered through the Nacos API.
     Return None if the service has no such instance.
     """
     for row in rows:
@@ -42,9 +42,9 @@ def owner_of(rows: Iterable[Row]) -> NacosName | None:
     return None
 
 
-def owner_in(service: ServiceEntry | None) -> NacosName | None:
-    """Return the Nacos name that owns a service, or None if there is no service or no owner."""
-    return None if service is None else owner_of(service.rows.values())
+def claimant_in(service: ServiceEntry | None) -> NacosName | None:
+    """Return the Nacos name that claims a service, or None if there is no such service or name."""
+    return None if service is None else claimant_of(service.rows.values())
 
 
 class HostFinder:
@@ -54,15 +54,15 @@ class HostFinder:
     def service_of(self, name: NacosName) -> ServiceName:
         """Return the Waypost service in which to register new instances of a Nacos name.
 
-        Return an empty string if the plain service name is available but no Nacos name owns it yet.
+        Return an empty string if the plain service name is available but has no claimant yet.
         """
         if not name.plain:
             return name.hashed
 
         by_name = self._node.catalog.services.by_name
-        owner = owner_in(by_name.get(name.plain))
-        if owner is not None:
-            return name.plain if owner == name else name.hashed
+        claimant = claimant_in(by_name.get(name.plain))
+        if claimant is not None:
+            return name.plain if claimant == name else name.hashed
 
         # The plain name is free. If this Nacos name already has hosts under its hashed name, keep
         # the new ones with them.

@@ -229,9 +229,9 @@ class HostList:
 
     async def records(self) -> list[Record]:
         """Return all instances of the service, including draining ones."""
-        source = self._read_rows()
-        records = cooperatively(map(unpack, source.rows))
-        return [record async for record in records if source.wanted.includes(record.instance)]
+        stored = self._read_rows()
+        records = cooperatively(map(unpack, stored.rows))
+        return [record async for record in records if stored.wanted.includes(record.instance)]
 
     def _make_room_for_payload(self) -> None:
         if len(self._responses) + len(self._pushes) >= _PAYLOADS_MAX:

@@ -51,14 +51,14 @@ class HostSnapshot(msgspec.Struct):
 
 
 def encode_hosts(
-    name: NacosName, source: ServiceRows, rule: RoutingRule | None
+    name: NacosName, service_rows: ServiceRows, rule: RoutingRule | None
 ) -> Steps[list[EncodedHost]]:
     """Apply the routing rule to the rows of the wanted service, and encode their hosts."""
     cache = encodings()
     candidates: dict[Row, Candidate] = {}
-    for batch in batches(source.rows):
+    for batch in batches(service_rows.rows):
         for row in batch:
-            if candidate := cache.call(_candidate_in, source.wanted, row):
+            if candidate := cache.call(_candidate_in, service_rows.wanted, row):
                 candidates[row] = candidate
         yield
 

@@ -8,8 +8,8 @@ Nacos calls an instance a *host*. There are three kinds:
 
 Each Nacos name has a *hashed* Waypost service name, such as ``orders-3f9a2c71``. Most also have a
 *plain* one, such as ``orders``. Otherwise, ``name.plain`` is "". Several Nacos names can have the
-same plain name. The first to register there *owns* it, and the others use their hashed names.
-``HostFinder.service_of`` makes that choice, and returns "" while there is no owner yet.
+same plain name. The first to register there *claims* it, and the others use their hashed names.
+``HostFinder.service_of`` makes that choice, and returns "" while there is no claimant yet.
 
 A host that a client registers as disabled is *draining*, with the cause "nacos_disabled". The
 catalog does not end a drain when the same instance registers again, so enabling such a host takes
@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._compat.nacos.host_finder import HostFinder, owner_in
+from waypost._compat.nacos.host_finder import HostFinder, claimant_in
 from waypost._compat.nacos.instances import (
     BEAT_MS,
     Host,
@@ -103,10 +103,10 @@ class Registrations:
             await self._put(name, host, service, session, sender)
             return
 
-        # The plain name has no owner yet. Register there, and then check which name owns it.
+        # The plain name has no claimant yet. Register there, and then check which name claims it.
         await self._put(name, host, name.plain, session, sender)
-        owner = owner_in(self._node.catalog.services.by_name.get(name.plain))
-        if owner not in (name, None):
+        claimant = claimant_in(self._node.catalog.services.by_name.get(name.plain))
+        if claimant not in (name, None):
             # Another Nacos name was faster. Move to the hashed name, which cannot collide.
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
@@ -155,7 +155,7 @@ class Registrations:
         # Convert the hosts to validate all of them before the first write. Their ids are the same
         # in either service.
         new_ids = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
-        # If no Nacos name owns the plain name yet, register one host first. That decides the
+        # If no Nacos name claims the plain name yet, register one host first. That decides the
         # service for the whole batch.
         if hosts and not self._finder.service_of(name):
             await self.register(name, hosts[0], session, sender="")

@@ -57,7 +57,7 @@ class Standby:
         self._update_watches()
 
     def take_due(self) -> list[Register]:
-        """Return registration commands for the tracked instances that have lost their owner."""
+        """Return registration commands for the tracked instances that no connection holds."""
         self._is_notification_pending = False
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):

@@ -75,7 +75,7 @@ _T = TypeVar("_T")
 
 
 class AccessLogs(ReportReader):
-    source = "envoy"
+    reporter = "envoy"
 
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         super().__init__(addresses_of, namespace)

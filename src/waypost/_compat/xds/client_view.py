@@ -24,32 +24,32 @@ user agent must get no outlier detection.
 
 
 class ClientView:
-    def __init__(self, source: ResourceCache | FilteredResources, namespace: str) -> None:
+    def __init__(self, finder: ResourceCache | FilteredResources, namespace: str) -> None:
         self.namespace = namespace
         """The client's default namespace, which its first request may replace."""
-        self._source = source
+        self._finder = finder
         self.client = ""
         """The client's id and user agent, from its first request."""
 
     def awaits_site(self, name: str) -> bool:
-        return self._source.awaits_site(full_resource(name, self.namespace))
+        return self._finder.awaits_site(full_resource(name, self.namespace))
 
     def lists(self, name: str) -> bool:
         full = full_resource(name, self.namespace)
-        return short_resource(full, self.namespace) == name and self._source.lists(full)
+        return short_resource(full, self.namespace) == name and self._finder.lists(full)
 
     def names(self) -> Iterable[str]:
-        return (short_resource(name, self.namespace) for name in self._source.names())
+        return (short_resource(name, self.namespace) for name in self._finder.names())
 
     def further_clusters(self, service: ServiceName) -> list[str]:
-        names = self._source.further_clusters(service)
+        names = self._finder.further_clusters(service)
         return [short_resource(name, self.namespace) for name in names]
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Return the resource with this name, or None if the name is invalid."""
         is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
         if is_grpc_cluster and not any(library in self.client for library in _EJECTING_LIBRARIES):
-            calls = self._source.call_settings(service_of(full_resource(name, self.namespace)))
+            calls = self._finder.call_settings(service_of(full_resource(name, self.namespace)))
             # Encode the cluster as if the service had no instances, which omits outlier detection.
             return encode_resource(kind, name, service_of(name), Assignments(calls=calls))
-        return self._source.find(kind, name, self.namespace)
+        return self._finder.find(kind, name, self.namespace)

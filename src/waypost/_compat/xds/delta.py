@@ -75,14 +75,14 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         self._subscribe(subscription, request)
         # For some types, a first request without names is an implicit wildcard subscription.
         if not request.subscribe and request.kind in FULL_STATE_KINDS:
-            subscription.begin_wildcard(self._source)
+            subscription.begin_wildcard(self._finder)
 
         self._remember(subscription, request.initial)
         subscription.inherit(request.initial)
 
     def _subscribe(self, subscription: _DeltaSubscription, request: DeltaRequest) -> None:
         if WILDCARD in request.subscribe:
-            subscription.begin_wildcard(self._source)
+            subscription.begin_wildcard(self._finder)
             # Resend everything that the client had before.
             subscription.sent = dict.fromkeys(subscription.sent, _UNKNOWN)
             subscription.dirty.add_all(subscription.sent)
@@ -128,10 +128,10 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
         for name in subscription.due():
             if size > RESPONSE_BYTES_MAX:
                 break
-            if subscription.withholds(self._source, name):
+            if subscription.withholds(self._finder, name):
                 continue  # This node lacks a remote site's endpoints, so the client keeps its own.
 
-            resource = subscription.refresh(self._source, name)
+            resource = subscription.refresh(self._finder, name)
             sent_version = subscription.sent.pop(name, None)
             if resource is not None:
                 subscription.sent[name] = resource.version

@@ -29,7 +29,7 @@ _ITEM_COST: Final = 2
 
 
 class LoadReports(ReportReader):
-    source = "grpc"
+    reporter = "grpc"
 
     def request(self, interval_s: float) -> bytes:
         fields = {"load_reporting_interval": duration(interval_s), "send_all_clusters": True}

@@ -28,7 +28,7 @@ AddressesOf = Callable[[ServiceName], Steps[ServiceAddresses] | None]
 
 
 class ReportReader(ABC):
-    source: ClassVar[TrafficSource]
+    reporter: ClassVar[TrafficSource]
 
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         self._namespace = namespace
@@ -68,4 +68,4 @@ class ReportReader(ABC):
         """
 
     def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:
-        return self.tally.take_reports(self.source, consumer, period_ms)
+        return self.tally.take_reports(self.reporter, consumer, period_ms)

@@ -191,7 +191,7 @@ class ReportStream:
             began_s = thread_time()
 
     def _addresses_of(self, service: ServiceName) -> Steps[ServiceAddresses] | None:
-        is_allowed = may_report(self._principal, self._reader.source, service)
+        is_allowed = may_report(self._principal, self._reader.reporter, service)
         return self._addresses.of(service) if is_allowed else None
 
     def _note_counts(self) -> None:

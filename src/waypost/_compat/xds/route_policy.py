@@ -123,7 +123,7 @@ def grpc_hash_policy(calls: CallSettings) -> list[Message]:
     """Return the source of gRPC's affinity key, if there is one. gRPC cannot hash a cookie."""
     if calls.key == CALLER_KEY:
         return [{"filter_state": {"key": "io.grpc.channel_id"}}]
-    return [source for source in _envoy_hash_policy(calls) if "header" in source]
+    return [policy for policy in _envoy_hash_policy(calls) if "header" in policy]
 
 
 def _envoy_hash_policy(calls: CallSettings) -> list[Message]:

@@ -93,7 +93,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
         """Reset the subscription so that all of its resources are sent again."""
         subscription.outstanding = None  # Stop waiting for the ACK of the last response.
         subscription.sent.clear()
-        subscription.touch_all(self._source)
+        subscription.touch_all(self._finder)
         subscription.must_respond = True
 
     def _set_names(self, subscription: _SotwSubscription, names: tuple[str, ...]) -> bool:
@@ -116,7 +116,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
         # A wildcard begins before the names change and ends afterward. A resource that moves
         # between the wildcard and the names is thus wanted throughout, and stays in ``sent``.
         if is_wildcard and not was_wildcard:
-            subscription.begin_wildcard(self._source)
+            subscription.begin_wildcard(self._finder)
         subscription.drop(dropped)
         if is_wildcard:
             subscription.dirty.add_all(dropped)  # Check whether the wildcard includes them.
@@ -143,7 +143,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
 
     def _update_full_state(self, subscription: _SotwSubscription, name: str) -> None:
         """Look up one resource. If it has changed, update ``sent`` and require a response."""
-        resource = subscription.refresh(self._source, name)
+        resource = subscription.refresh(self._finder, name)
         previous = subscription.sent.get(name)
         if resource is None:
             if previous is not None:
@@ -162,10 +162,10 @@ class SotwStream(XdsStream[_SotwSubscription]):
         for name in subscription.due():
             if size > RESPONSE_BYTES_MAX:
                 break
-            if subscription.withholds(self._source, name):
+            if subscription.withholds(self._finder, name):
                 continue  # This node lacks a remote site's endpoints, so the client keeps its own.
 
-            resource = subscription.refresh(self._source, name)
+            resource = subscription.refresh(self._finder, name)
             if resource is not None and _is_new_version(resource, subscription.sent.get(name)):
                 changed.append(resource)
                 size += len(resource.body)

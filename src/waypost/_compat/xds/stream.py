@@ -27,7 +27,7 @@ from typing import Any, Generic, TypeVar
 
 from waypost._compat.xds.resources import CDS, EDS, IN_ORDER, RDS, Kind
 from waypost._compat.xds.responses import Response
-from waypost._compat.xds.subscription import Source, Subscription
+from waypost._compat.xds.subscription import ResourceFinder, Subscription
 from waypost.model import ServiceName
 
 _SubscriptionT = TypeVar("_SubscriptionT", bound=Subscription[Any])
@@ -36,8 +36,8 @@ _SubscriptionT = TypeVar("_SubscriptionT", bound=Subscription[Any])
 class XdsStream(ABC, Generic[_SubscriptionT]):
     """The subscriptions of one stream, and the order in which their responses are sent."""
 
-    def __init__(self, source: Source) -> None:
-        self._source = source
+    def __init__(self, finder: ResourceFinder) -> None:
+        self._finder = finder
         self._subscriptions: dict[Kind, _SubscriptionT] = {}
         self._nonce = 0
 
@@ -56,7 +56,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
     def touch(self, services: Collection[ServiceName]) -> bool:
         """Mark changed services as dirty. Return True if this stream is affected."""
-        namespace = self._source.namespace
+        namespace = self._finder.namespace
         touched = [
             subscription.touch(services, namespace) for subscription in self._subscriptions.values()
         ]
@@ -64,7 +64,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
 
     def touch_all(self) -> None:
         for subscription in self._subscriptions.values():
-            subscription.touch_all(self._source)
+            subscription.touch_all(self._finder)
 
     def due(self) -> list[tuple[Kind, str]]:
         """Return the resources that ``take`` may have to encode."""

@@ -38,7 +38,7 @@ _Sent = TypeVar("_Sent")
 WILDCARD: Final = "*"
 
 
-class Source(Protocol):
+class ResourceFinder(Protocol):
     """The interface through which a stream looks up resources."""
 
     @property
@@ -167,11 +167,11 @@ class Subscription(Generic[_Sent]):
                     continue
             self.sent.pop(name, None)
 
-    def begin_wildcard(self, source: Source) -> None:
+    def begin_wildcard(self, finder: ResourceFinder) -> None:
         self.is_wildcard = True
         self.must_respond = True
         if self.wants_all_clusters:
-            self.dirty.set_backlog(source.names())
+            self.dirty.set_backlog(finder.names())
 
     def end_wildcard(self) -> None:
         if self.is_wildcard:
@@ -216,11 +216,11 @@ class Subscription(Generic[_Sent]):
             return False
         return self.dirty.add_changed(changed)
 
-    def touch_all(self, source: Source) -> None:
+    def touch_all(self, finder: ResourceFinder) -> None:
         self.dirty.add_all(self.names)
         self.dirty.add_all(self.sent)
         if self.wants_all_clusters:
-            self.dirty.set_backlog(source.names())
+            self.dirty.set_backlog(finder.names())
 
     def due(self) -> list[str]:
         """Return the dirty names for the next step, or none while a response is outstanding."""
@@ -228,7 +228,7 @@ class Subscription(Generic[_Sent]):
             return []
         return self.dirty.next_step()
 
-    def refresh(self, source: Source, name: str) -> Resource | None:
+    def refresh(self, finder: ResourceFinder, name: str) -> Resource | None:
         """Remove a name from ``dirty``, and return its current resource.
 
         Return None if the client does not want the resource, or if it does not exist.
@@ -238,26 +238,26 @@ class Subscription(Generic[_Sent]):
         self.receipts.note_looked_up(name)
 
         if name in self.names:
-            self._add_to_index(source, name)
+            self._add_to_index(finder, name)
         if self.wants_all_clusters:
-            self._add_further_clusters(source, name)
+            self._add_further_clusters(finder, name)
 
-        if name in self.names or (self.covers(name) and source.lists(name)):
-            return source.find(self.kind, name)
+        if name in self.names or (self.covers(name) and finder.lists(name)):
+            return finder.find(self.kind, name)
         return None
 
-    def _add_to_index(self, source: Source, name: str) -> None:
+    def _add_to_index(self, finder: ResourceFinder, name: str) -> None:
         """Parse a name if it is new, so that ``touch`` finds it when its service changes."""
         if name not in self.index:
-            self.index.add(name, service_of(full_resource(name, source.namespace)))
+            self.index.add(name, service_of(full_resource(name, finder.namespace)))
 
-    def _add_further_clusters(self, source: Source, name: str) -> None:
+    def _add_further_clusters(self, finder: ResourceFinder, name: str) -> None:
         """Mark a service's other clusters, such as ``orders:h2`` for ``orders``, as dirty."""
         if ":" in name:
             return  # A name with a suffix has no further clusters of its own.
 
-        service = service_of(full_resource(name, source.namespace))
-        further = source.further_clusters(service)
+        service = service_of(full_resource(name, finder.namespace))
+        further = finder.further_clusters(service)
         self.cluster_order.set_further_clusters(service, further)
         self.dirty.add_all(further)  # The call settings may have changed.
 
@@ -311,14 +311,14 @@ class Subscription(Generic[_Sent]):
         if self.kind == EDS:
             self._inherited = dict.fromkeys(self.names.keys() & names)
 
-    def withholds(self, source: Source, name: str) -> bool:
+    def withholds(self, finder: ResourceFinder, name: str) -> bool:
         """Return True if a name must not be sent yet, and in that case remove it from ``dirty``.
 
         This applies while the client has endpoints from an earlier stream and this node has not
         copied the remote site that they depend on. The node's incomplete list would replace them.
         """
         if name in self._inherited:
-            if source.awaits_site(name):
+            if finder.awaits_site(name):
                 self.dirty.remove(name)
                 return True
             del self._inherited[name]

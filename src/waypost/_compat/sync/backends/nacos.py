@@ -34,7 +34,7 @@ from waypost._compat.sync.entries import (
 from waypost._compat.sync.http_backend import HttpBackend, paced
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.nacos_api import NO_SUCH_API, NacosApi, Registration
-from waypost._compat.sync.nacos_name_owners import NameOwners
+from waypost._compat.sync.nacos_name_owners import NameClaims
 from waypost._compat.sync.steps import SyncStep
 from waypost._net.host_port import join_host_port
 from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
@@ -85,7 +85,7 @@ class NacosBackend(HttpBackend):
         self._namespace = location.options.get("namespace") or PUBLIC
         self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
         self._api = NacosApi(self.request, self._namespace)
-        self._owners = NameOwners()
+        self._claims = NameClaims()
         self._persistent: set[NacosName] = set()
         """The services with persistent instances, to which Nacos cannot add ephemeral copies."""
         self._writing = asyncio.Lock()
@@ -121,13 +121,13 @@ class NacosBackend(HttpBackend):
         raise Unauthenticated("The Nacos login failed. Check the USER:PASSWORD in the token file.")
 
     async def _read(self) -> None:
-        previous_entries, previous_owners = self._previous_poll()
+        previous_entries, previous_claimants = self._previous_poll()
         # Also query every service from the previous poll. If the service list changes between
         # pages, a service can be missing from the list, and its instances would wrongly be treated
         # as removed.
         names = set(previous_entries)
         await self._add_listed_names(names)
-        self._owners.assign(names, keep=previous_owners)
+        self._claims.assign(names, keep=previous_claimants)
 
         poll = _Poll()
         await for_each(names, partial(self._read_service, poll, previous_entries))
@@ -148,7 +148,7 @@ class NacosBackend(HttpBackend):
             return
 
         self.unreadable.pop(name.grouped, None)
-        service = self._owners.service_of(name)
+        service = self._claims.service_of(name)
         for host in hosts:
             if not host.ephemeral and not _is_copy(host):
                 poll.persistent.add(name)
@@ -158,13 +158,13 @@ class NacosBackend(HttpBackend):
     def _previous_poll(self) -> tuple[dict[NacosName, list[BackendEntry]], dict[str, NacosName]]:
         """Return the known entries of each Nacos name, and the Nacos name of each service."""
         known: dict[NacosName, list[BackendEntry]] = {}
-        owners: dict[str, NacosName] = {}
+        claimants: dict[str, NacosName] = {}
         for service, entries in self.services.items():
             for entry in entries.values():
                 if name := name_of(entry.instance):
                     known.setdefault(name, []).append(entry)
-                    owners[service] = name
-        return known, owners
+                    claimants[service] = name
+        return known, claimants
 
     async def _add_listed_names(self, names: set[NacosName]) -> None:
         """Fetch the service names of every group that the sync covers."""
@@ -187,7 +187,7 @@ class NacosBackend(HttpBackend):
 
         # Join the service that already exists in Nacos, whatever its capitalization.
         new_name = self._new_name_for(instance)
-        return self._owners.owner_of(instance.service) or new_name
+        return self._claims.claimant_of(instance.service) or new_name
 
     def _new_name_for(self, instance: Instance) -> NacosName | None:
         """Derive a Nacos name from the Waypost service name, as the provider has capitalized it."""
@@ -225,7 +225,7 @@ class NacosBackend(HttpBackend):
         if copy.health == "draining" or (is_dubbo(copy.instance.meta) and not copy.is_pickable):
             return None
         name, host = self._translate(copy)
-        return _entry_of(name, host, self._owners.service_of(name))
+        return _entry_of(name, host, self._claims.service_of(name))
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         async with self._writing:
