@@ -125,7 +125,7 @@ def _subscribe(server: Server, is_delta: bool) -> None:
     import grpc
     from envoy.service.discovery.v3 import ads_pb2_grpc, discovery_pb2
 
-    from waypost._compat.xds.name_limits import NAMES_MAX
+    from waypost._compat.xds.limits import NAMES_MAX
     from waypost._compat.xds.resources import CDS, EDS
 
     names = server.node.catalog.service_names()[:NAMES_MAX]

@@ -17,17 +17,15 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from waypost import _extensions
-from waypost._compat.agent.cache import Cache
-from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY, XDS_SUBJECT, Entry
+from waypost._compat.agent.cache import DNS_TOKEN_KEY, XDS_SUBJECT, Cache, Entry
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.consul import ConsulProxy
 from waypost._compat.agent.consul_reads import ConsulReads
 from waypost._compat.agent.dns import DnsProxy
 from waypost._compat.agent.forwarding import HOLD_S
 from waypost._compat.agent.journal import Journal
-from waypost._compat.agent.lookups import Lookups
+from waypost._compat.agent.lookups import Lookups, Refresher
 from waypost._compat.agent.namespace import AgentNamespace
-from waypost._compat.agent.refresher import Refresher
 from waypost._compat.agent.reporter import REPORT_S
 from waypost._compat.agent.session import AgentSession
 from waypost._net.host_port import join_host_port

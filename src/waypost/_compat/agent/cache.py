@@ -9,18 +9,60 @@ address, and a *tenant* is a group of accounts (see ``tenants``). A full cache e
 
 A tenant that reads many names therefore displaces only its own entries. This protects the other
 tenants, which could not fetch their entries again during an outage.
+
+One response in an agent's cache, with what the cache needs to find, refresh and evict it.
+
+For example, a client with the token T reads ``/v1/health/service/web``. The response is stored
+under the key ``(sha256(T), b"/v1/health/service/web")``, so only a client with T can get it. Such a
+read, which finds services or their instances, is called a *lookup*.
+
+Save an agent's cache in its data directory, and load it at the next start.
+
+The file is a checksum followed by MessagePack. It has the hashes of tokens, but no tokens. The
+agent can work without the file, so a damaged one is ignored, and a failed write is only logged.
 """
 
+import asyncio
+import contextlib
+import enum
+import logging
 import time
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from pathlib import Path
 from typing import Final
+from zlib import crc32
 
-from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY, Entry, Key, Rank
-from waypost._compat.agent.cache_file import CacheFile, Origin
+import msgspec
+
+from waypost._decoding import UNDECODABLE
+from waypost._os.cache_files import open_cache_file
+from waypost._server.api.http_server.responses import Headers
+from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import account_at, tenant_of
+
+DNS_TOKEN_KEY: Final = b"dns"
+"""The ``token_key`` of all DNS answers, because DNS clients have no tokens."""
+DEFAULT_TOKEN_KEY: Final = b"default"
+"""The ``token_key`` of the responses for the token that the agent lends to clients without one.
+
+It is no hash, so that the entries are still found if that token is replaced during an outage.
+"""
+XDS_SUBJECT: Final = b"xds "
+"""The prefix of the subjects of xDS entries. Those of the Consul API start with a slash."""
+_ENTRY_BYTES: Final = 1_024
+"""The approximate memory that an entry uses in addition to its subject and body."""
+
+Key = tuple[bytes, bytes]
+"""The ``token_key`` and the ``subject`` of an entry."""
+
+log = logging.getLogger("waypost.agent")
+
+FILE: Final = "cache"
+WRITE_BYTES_PER_S: Final = 256 << 10
+"""The limit on the rate of writes to the file, so that a large cache does not keep a disk busy."""
+_CHECKSUM_BYTES: Final = 4
 
 BYTES_MAX: Final = 10 << 20
 """The size of the cache, which fits the health entries of about 6,000 instances."""
@@ -33,6 +75,206 @@ _FREED_SHARE: Final = 64
 """An eviction frees 1/64 of the space, so that few insertions have to scan all entries."""
 _WITHOUT_TOKEN: Final = tenant_of(account_at(""))
 """The tenant to which all clients without a token belong."""
+
+
+class Rank(enum.IntEnum):
+    """How valuable an entry is. A full cache evicts a tenant's entries of the lowest rank first."""
+
+    DISPOSABLE = 0
+    """A response that any made-up name yields, such as "not found"."""
+    MINOR = 1
+    """A response that is not a lookup, such as the value of a KV key."""
+    LOOKUP = 2
+    DNS_LOOKUP = 3
+    """A lookup through DNS.
+
+    DNS clients cannot send a token, so they share a tenant with all anonymous HTTP clients. This
+    rank keeps those clients from displacing the DNS answers.
+    """
+
+
+class Entry(msgspec.Struct, kw_only=True, gc=False):
+    """A response from a node. The encoded names of the fields are the format of the cache file."""
+
+    token_key: bytes = msgspec.field(name="owner")
+    """The hash of the request's token, ``DEFAULT_TOKEN_KEY`` or ``DNS_TOKEN_KEY``."""
+    account: str = ""
+    """The identity or client address whose share of the cache the entry uses."""
+    subject: bytes
+    """What was read, such as a path or a DNS question."""
+
+    # The response
+    body: bytes
+    status: int = 0
+    headers: Headers = []
+    cluster: str
+    """The id of the registry that responded."""
+    revision: int
+
+    # How the entry is treated
+    request: bytes = b""
+    """The request that refreshes the entry, or b"" if the entry is not refreshed."""
+    uses_default_token: bool = False
+    is_minor: bool = False
+    """True if the entry is not a lookup (see ``Rank.MINOR``)."""
+    is_disposable: bool = False
+    """True if any made-up name yields such a response (see ``Rank.DISPOSABLE``)."""
+    is_saved: bool = True
+    """True if the entry is written to the file, and False if it stays in memory."""
+
+    # Whether the entry is outdated. Each second, the node sends the agent an array of *change
+    # counters*. When a service changes, its counter advances.
+    counters: tuple[int, ...] = ()
+    """The positions in that array of the services that the response depends on."""
+    stamp: bytes = b""
+    """The values of those counters before the request was sent, or b"" to force a refresh.
+
+    The entry is outdated once the current values differ from these.
+    """
+
+    fetched_s: float = msgspec.field(default_factory=time.monotonic)
+    used_s: float = msgspec.field(default_factory=time.monotonic)
+    attempted_s: float = 0.0
+    """The time of the latest refresh or attempt at one, or 0 if that is ``fetched_s``."""
+
+    @property
+    def key(self) -> Key:
+        return self.token_key, self.subject
+
+    @property
+    def is_lookup(self) -> bool:
+        return not self.is_minor
+
+    @property
+    def rank(self) -> Rank:
+        if self.is_disposable:
+            return Rank.DISPOSABLE
+        if self.is_minor:
+            return Rank.MINOR
+        return Rank.DNS_LOOKUP if self.token_key == DNS_TOKEN_KEY else Rank.LOOKUP
+
+    @property
+    def checked_s(self) -> float:
+        """The time at which the entry was last fetched, or a refresh was attempted."""
+        return self.attempted_s or self.fetched_s
+
+    @property
+    def size(self) -> int:
+        return _ENTRY_BYTES + len(self.subject) + len(self.request) + len(self.body)
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """The agent's namespace when the entries were fetched, and where that namespace came from."""
+
+    namespace: str
+    token_hash: bytes | None
+    """The hash of the agent's token, or None if the namespace was configured."""
+
+
+class SavedCache(msgspec.Struct):
+    wall_s: float
+    monotonic_s: float
+    entries: list[Entry]
+    origin: Origin | None = None
+
+
+class CacheFile:
+    """The file of one cache. Without a data directory, nothing is loaded or saved."""
+
+    def __init__(self, data_dir: Path | None) -> None:
+        self.is_outdated = False
+        """Whether the cache has a change that the file lacks. The cache sets this."""
+        self.has_revoked_entries = False
+        """Whether the file has entries that clients may no longer read. The cache sets this."""
+        self._path = None if data_dir is None else data_dir / FILE
+        self._next_write_s = 0.0
+        self._writing: asyncio.Future[None] | None = None
+        self._has_failed = False
+        """Whether the latest write failed, so that another failure is not logged."""
+
+    def load(self, bytes_max: int) -> SavedCache | None:
+        """Return the content of the file, or None if it is missing, damaged or too large."""
+        file = self._path
+        if file is None:
+            return None
+
+        # An interrupted write leaves a temporary file whose suffix has eight hexadecimal digits.
+        with contextlib.suppress(OSError):
+            for unfinished in file.parent.glob(f"{FILE}.{'[0-9a-f]' * 8}"):
+                unfinished.unlink()
+
+        try:
+            with open_cache_file(file) as stream:
+                checksum = stream.read(_CHECKSUM_BYTES)
+                content = stream.read(bytes_max)
+            if crc32(content).to_bytes(_CHECKSUM_BYTES) != checksum:
+                raise msgspec.DecodeError("wrong checksum")
+            saved = msgspec.msgpack.decode(content, type=SavedCache)
+        except FileNotFoundError:
+            return None
+        except (OSError, *UNDECODABLE) as error:
+            log.warning(
+                "The agent starts with an empty cache, because %s is unusable (%s).", file, error
+            )
+            return None
+
+        _convert_times(saved)
+        return saved
+
+    async def wait_for_write(self) -> None:
+        """Wait for the latest write, which continues even if its caller is canceled."""
+        if self._writing is not None:
+            await asyncio.wait([self._writing])
+
+    def needs_write(self, *, is_last: bool) -> bool:
+        """Return True if the file is outdated, and a write is urgent or within the rate limit."""
+        is_urgent = is_last or self.has_revoked_entries
+        is_due = is_urgent or time.monotonic() >= self._next_write_s
+        return self._path is not None and self.is_outdated and is_due
+
+    async def write(self, entries: list[Entry], origin: Origin | None) -> None:
+        """Replace the file in a worker thread. Call this only if ``needs_write`` returns True."""
+        assert self._path is not None
+        now_s = time.monotonic()
+        content = msgspec.msgpack.encode(SavedCache(time.time(), now_s, entries, origin))
+        self.is_outdated = False
+        self._next_write_s = now_s + len(content) / WRITE_BYTES_PER_S
+
+        has_revoked = self.has_revoked_entries
+        self.has_revoked_entries = False
+        self._writing = asyncio.get_running_loop().run_in_executor(
+            None, self._replace, self._path, content, has_revoked
+        )
+        await asyncio.wait([self._writing])
+
+    def _replace(self, file: Path, content: bytes, has_revoked: bool) -> None:
+        try:
+            replace_private(file, crc32(content).to_bytes(_CHECKSUM_BYTES) + content)
+        except OSError as error:
+            if not self._has_failed:
+                log.warning("The agent cannot save its cache (%s). Repair its --data-dir.", error)
+            self._has_failed = True
+            self.is_outdated = True
+            # An outdated file is better than none, unless it still has revoked entries.
+            if has_revoked:
+                with contextlib.suppress(OSError):
+                    file.unlink()
+        else:
+            self._has_failed = False
+
+
+def _convert_times(saved: SavedCache) -> None:
+    """Convert the times of loaded entries to this process's clock, and force their refresh."""
+    # Adding ``shift_s`` converts a time as if the file had been saved just now. The downtime makes
+    # the responses older. It is not applied to ``used_s``, because it comes from the wall clock,
+    # which may be wrong and must not make an entry look unused.
+    shift_s = time.monotonic() - saved.monotonic_s
+    downtime_s = max(0, time.time() - saved.wall_s)
+    for entry in saved.entries:
+        entry.fetched_s += shift_s - downtime_s
+        entry.used_s += shift_s
+        entry.stamp = b""
+        entry.attempted_s = 0.0
 
 
 class Cache:

@@ -8,16 +8,26 @@ sends the finding to the registry as a *report*, until the catalog has it (see `
 
 Each check counts toward the *account* of its owner, and each account gets a fair share of the
 probes and of each batch of reports (see ``tenants``).
+
+Track whether the catalog has the latest finding of a health check that runs on an agent.
+
+Exchange an agent's checks with the registry: fetch which to run, and send their results.
+
+The agent learns its checks from the *listing*, which is the catalog's list of the instances and
+checks on this machine. The requests for listings and results can fail while the agent's heartbeats
+still succeed, and the catalog would then keep outdated statuses. This module therefore measures how
+long these requests have been failing, so that the session can react.
 """
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from waypost._compat.agent.check_tracker import CheckTracker
+from waypost._compat.agent.connections import Link
 from waypost._os.rng import random
 from waypost._probes.probe import Probes
 from waypost._probes.probe_result import ProbeResult
@@ -25,10 +35,13 @@ from waypost._protocol.health_checks import (
     Check,
     CheckKey,
     CheckState,
+    CheckStatus,
+    abbreviated,
     agent_of,
     check_hash,
     cut_output,
 )
+from waypost._protocol.native import agent_wire, wire
 from waypost._protocol.native.commands import ReportCheck
 from waypost._server.features.checks.schedule import (
     SOON_S,
@@ -43,6 +56,7 @@ from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit, in_turns
 from waypost._server.transport.dialer import COUNTED_S, Dialer
+from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.agent")
 
@@ -62,6 +76,89 @@ _NO_SLOT: Final = ProbeResult(
     is_busy=True,
 )
 _RUNS_ON_AGENT: Final = " This check runs on an agent, so only the agent's options apply."
+
+
+class Finding(NamedTuple):
+    """The state that the agent's probes have determined for a check."""
+
+    status: CheckStatus
+    output: str
+    abbreviated_output: str
+    """The output in the form that the agent has from the catalog, where a long one is a hash."""
+    is_answered: bool
+    """True if the status is the target's own answer, such as an HTTP status."""
+
+
+class CheckTracker:
+    """Compares what the probes of one check have found with what the catalog has.
+
+    ``record`` sets a new finding. For as long as the catalog may lack it (``needs_report``), the
+    agent builds a report with ``to_report``, calls ``mark_sent``, and sends the report. It calls
+    ``confirm`` once the registry has stored the report.
+    """
+
+    def __init__(self, in_catalog: CheckState) -> None:
+        self.in_catalog = in_catalog
+        """The check's definition, and the state that the catalog is known to have."""
+        self.finding: Finding | None = None
+        """The latest finding, or None before the first one."""
+        self._has_only_timed_out = in_catalog.has_timed_out
+        """Whether the check is critical only because its probes time out.
+
+        The agent tracks this itself, because the catalog may not receive every finding.
+        """
+        self._awaits_confirmation = False
+        """True if a report was sent, and it is unknown whether the registry has stored it."""
+
+    @property
+    def status(self) -> CheckStatus:
+        return self.in_catalog.status if self.finding is None else self.finding.status
+
+    @property
+    def has_unsent_status(self) -> bool:
+        """Whether the catalog may lack the status of the finding."""
+        if self.finding is None:
+            return False
+        timeout_became_failure = self.in_catalog.has_timed_out and not self._has_only_timed_out
+        is_different = self.finding.status != self.in_catalog.status or timeout_became_failure
+        return is_different or self._awaits_confirmation
+
+    @property
+    def needs_report(self) -> bool:
+        """Whether the catalog may lack the status or the output of the finding."""
+        if self.finding is None:
+            return False
+        return self.has_unsent_status or self.finding.abbreviated_output != self.in_catalog.output
+
+    def record(
+        self, status: CheckStatus, output: str, *, is_timeout: bool, is_answered: bool
+    ) -> None:
+        """Make the result of a probe the new finding."""
+        had_no_other_failure = self.status != "critical" or self._has_only_timed_out
+        self._has_only_timed_out = is_timeout and had_no_other_failure
+        self.finding = Finding(status, output, abbreviated(output), is_answered)
+
+    def to_report(self, key: CheckKey) -> ReportCheck:
+        assert self.finding is not None
+        return ReportCheck(
+            *key,
+            self.finding.status,
+            self.finding.output,
+            has_timed_out=self._has_only_timed_out,
+            is_answered=self.finding.is_answered,
+        )
+
+    def mark_sent(self) -> None:
+        self._awaits_confirmation = True
+
+    def confirm(self, report: ReportCheck) -> None:
+        self._awaits_confirmation = False
+        self.in_catalog = structs.replace(
+            self.in_catalog,
+            status=report.status,
+            output=abbreviated(report.output),
+            has_timed_out=report.has_timed_out,
+        )
 
 
 class LocalChecks:
@@ -304,3 +401,67 @@ class _RunningCheck:
             is_answered=result.is_answered,
         )
         self._on_change()
+
+
+class CheckExchange:
+    def __init__(self, dialer: Dialer, on_failure: Callable[[WaypostError], None]) -> None:
+        """``on_failure`` gets the first error of each series of failed requests."""
+        self.are_results_due = asyncio.Event()
+        self.local = LocalChecks(dialer, self.are_results_due.set)
+        self._on_failure = on_failure
+        self._has_listing = False
+        self._failing_since_s: dict[int, float] = {}
+        """The time since which requests have been failing, by their kind of frame."""
+
+    @property
+    def failing_for_s(self) -> float:
+        """How long the requests for listings or for results have been failing, or 0."""
+        now_s = time.monotonic()
+        return now_s - min(self._failing_since_s.values(), default=now_s)
+
+    def reset_failing_time(self) -> None:
+        self._failing_since_s.clear()
+
+    def failed_checks(self) -> list[bytes] | None:
+        """Return the hashes of checks that the registry should fail, or None for all checks.
+
+        An agent that has never received a listing probes nothing, so none of its checks should
+        pass.
+        """
+        return self.local.unsent_critical_hashes() if self._has_listing else None
+
+    async def fetch_listing(self, link: Link, machine: str) -> bytes | None:
+        """Return the encoded listing of a machine, or None after a failure."""
+        return await self._request(link, wire.AGENT_ENTRIES, machine)
+
+    def use_listing(self, listing: agent_wire.AgentEntries) -> None:
+        self.local.update(listing.probed)
+        self._has_listing = True
+        self.are_results_due.set()  # A restored registry can have outdated results.
+
+    async def send_results(self, link: Link, batch: agent_wire.AgentResults) -> bool:
+        """Send a batch of results, and return True if the registry has stored it."""
+        if await self._request(link, wire.AGENT_RESULTS, batch) is None:
+            return False
+        self.local.confirm(batch.results)
+        return True
+
+    def stop_sending_results(self) -> None:
+        """Record that no batch waits for another attempt, so results no longer count as failing."""
+        self._failing_since_s.pop(wire.AGENT_RESULTS, None)
+
+    async def _request(self, link: Link, kind: int, request: object) -> bytes | None:
+        """Send a request, and return the body of the response or None after a failure."""
+        was_failing = kind in self._failing_since_s
+        # The request counts as failing until it succeeds, so a request that hangs counts too.
+        self._failing_since_s.setdefault(kind, time.monotonic())
+
+        try:
+            body = await link.request(kind, wire.encode(request))
+        except WaypostError as error:
+            if not was_failing:
+                self._on_failure(error)
+            return None
+
+        self._failing_since_s.pop(kind, None)
+        return body

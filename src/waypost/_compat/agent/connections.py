@@ -4,23 +4,131 @@ The client library's ``Channel`` chooses the node and fails over. The channel's 
 carries only the agent's heartbeats, which are always small, so no client can delay them and make
 the agent's session expire. All other work uses further connections to the same node: *tunnels* for
 HTTP requests and xDS streams, and *links* for native requests.
+
+Send native requests on a connection of their own, which is open only while it is in use.
+
+Notice that a node lacks an API that the agent forwards to it, and look for another node.
 """
 
+import asyncio
 import contextlib
-from collections.abc import Callable
+import logging
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, open_connection
 from waypost._client.settings.options import CONNECT_TIMEOUT_S, ConnectOptions
-from waypost._compat.agent.link import Link
 from waypost._compat.agent.namespace import AgentNamespace
 from waypost._compat.agent.sync_state import SyncState
 from waypost._compat.agent.tunnels import NotSent, Tunnels
 from waypost._net.ip import is_loopback
+from waypost._protocol.access.addresses import Address
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.native import agent_wire
-from waypost.errors import Unavailable
+from waypost.errors import Unavailable, WaypostError
+
+IDLE_S: Final = 60.0
+"""How long an unused connection stays open. Its pings cost about one handshake in that time."""
+
+log = logging.getLogger("waypost.agent")
+
+API_SEARCH_S: Final = 5.0
+"""The time between two moves away from nodes that lack an API. Each costs a TLS handshake."""
+
+
+class Link:
+    """A separate connection for one kind of work, so that this work delays no other kind."""
+
+    def __init__(self, connect: Callable[[], Awaitable[NodeConnection]]) -> None:
+        self._connect = connect
+        self._opening: asyncio.Task[NodeConnection | WaypostError] | None = None
+        self._idle: asyncio.TimerHandle | None = None
+
+    async def request(self, kind: int, body: bytes) -> bytes:
+        """Send a request and return the response body, or raise a ``WaypostError``."""
+        loop = asyncio.get_running_loop()
+        if self._idle is not None:
+            self._idle.cancel()
+        self._idle = loop.call_later(IDLE_S, self.close)
+
+        opening = self._opening
+        if opening is None or (opening.done() and _connection_of(opening) is None):
+            opening = self._opening = loop.create_task(self._open())
+        if not opening.done():
+            await asyncio.wait([opening])
+
+        if (connection := _connection_of(opening)) is not None:
+            return await connection.request(kind, body)
+
+        result = None if opening.cancelled() else opening.result()
+        why = result.message if isinstance(result, WaypostError) else "the connection was closed"
+        raise Unavailable(f"The agent cannot open another connection to the node ({why}).")
+
+    async def _open(self) -> NodeConnection | WaypostError:
+        """Connect, and return an error instead of raising it.
+
+        All waiting requests may have been canceled, and asyncio would log an unretrieved error.
+        """
+        try:
+            return await self._connect()
+        except WaypostError as error:
+            return error
+
+    def close(self) -> None:
+        """Fail the requests in progress. The next request opens a new connection."""
+        opening = self._opening
+        self._opening = None
+        if self._idle is not None:
+            self._idle.cancel()
+
+        if opening is None:
+            return
+        was_still_opening = opening.cancel()
+        if not was_still_opening and (connection := _connection_of(opening)):
+            connection.abort("closed by the agent")
+
+
+def _connection_of(opening: "asyncio.Task[NodeConnection | WaypostError]") -> NodeConnection | None:
+    """Return a finished task's connection, or None if it was canceled, failed or has closed."""
+    result = None if opening.cancelled() else opening.result()
+    return result if isinstance(result, NodeConnection) and result.is_open else None
+
+
+class NeededApis:
+    """The APIs that an agent needs, such as "consul" and "xds", and those that its node lacks."""
+
+    def __init__(self, needed: tuple[str, ...], fail_over: Callable[[], None]) -> None:
+        """``fail_over`` makes the agent connect to another node."""
+        self.missing: tuple[str, ...] = ()
+        self.problem = ""
+        """The message that names the missing APIs and the fix, or "" if none was missing."""
+        self._needed = needed
+        self._fail_over = fail_over
+        self._logged_problems = set[str]()
+        self._next_failover_at_s = 0.0
+
+    def compare(self, node: Address, served: tuple[str, ...]) -> None:
+        """Record which needed APIs a node does not serve. If there are any, try another node."""
+        self.missing = tuple(api for api in self._needed if api not in served)
+        if not self.missing:
+            self.problem = ""
+            self._logged_problems.clear()
+            return
+
+        self.problem = (
+            f"The node at {node} does not serve {' and '.join(self.missing)}, which "
+            f"the agent needs. Start the nodes with '--with {','.join((*served, *self.missing))}'."
+        )
+        if self.problem not in self._logged_problems:
+            self._logged_problems.add(self.problem)
+            log.error("%s", self.problem)
+
+        if time.monotonic() >= self._next_failover_at_s:
+            self._next_failover_at_s = time.monotonic() + API_SEARCH_S
+            self._fail_over()
 
 
 class NodeConnections:

@@ -13,8 +13,7 @@ import time
 
 from waypost._compat.agent import forwarding
 from waypost._compat.agent.forwarding import is_ready_for, may_hold, unreachable
-from waypost._compat.agent.journal import Journal
-from waypost._compat.agent.journal_entries import Entry, entry_of, validate_checks
+from waypost._compat.agent.journal import Entry, Journal, entry_of, validate_checks
 from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import NotSent, Request, is_outage
 from waypost._compat.consul.errors import ConsulError

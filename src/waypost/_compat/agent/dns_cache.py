@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY, Entry, Key
+from waypost._compat.agent.cache import DNS_TOKEN_KEY, Entry, Key
 from waypost._compat.agent.lookups import Lookups, NodeSnapshot
 from waypost._os.rng import random
 from waypost._protocol.native import wire

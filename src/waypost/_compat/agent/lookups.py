@@ -7,20 +7,36 @@ rules:
 - During an outage and shortly after it, a worse response does not replace a cached lookup.
 - The cache is emptied if the registry has revoked the access of the agent itself. Any other failed
   login of the agent counts as an outage.
+
+Refresh the outdated entries of an agent's cache in the background.
+
+Without this, a name that was looked up long before an outage would resolve to the instances of an
+earlier deployment. An entry is refreshed for one of two reasons:
+
+- Its services have changed. The node sends *change counters* with the response to each heartbeat,
+  and the entry's ``stamp`` has the values that its counters had when it was fetched. If the values
+  differ now, the entry is outdated.
+- It is old: it was neither fetched nor tried for ``AGE_S_MAX`` (see ``Entry.checked_s``).
+
+The refreshes are limited, so the *accounts* take turns. An entry's account is the identity or the
+client address that it counts toward.
 """
 
 import asyncio
+import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 import msgspec
 
-from waypost._compat.agent.cache import Cache
-from waypost._compat.agent.cache_entry import DEFAULT_TOKEN_KEY, Entry, Key
+from waypost._compat.agent.cache import DEFAULT_TOKEN_KEY, Cache, Entry, Key
 from waypost._compat.agent.session import AgentSession
 from waypost._protocol.access.identities import sha256_of
+from waypost._protocol.native.change_counters import stamp_of
 from waypost._server.runtime.tasks import cancel_all
+from waypost._server.tenants import account_at, in_turns, is_address
+from waypost.errors import WaypostError
 
 _T = TypeVar("_T")
 
@@ -35,6 +51,30 @@ SETTLE_S: Final = 10.0
 """How long after an outage the catalog may lack providers. They reconnect within a few seconds."""
 SAVE_S: Final = 1.0
 """How often the cache is saved, if it has changed."""
+
+log = logging.getLogger("waypost.agent")
+
+TICK_S: Final = 1.0
+"""How often the cache is checked for outdated entries.
+
+The agent learns of changes from the responses to its heartbeats, which have the same interval.
+"""
+REFRESHES_PER_TICK: Final = 5
+"""The limit on refreshes. After a failover, all agents of a node refresh all of their entries."""
+REFRESH_BYTES_PER_S: Final = 512 << 10
+"""The limit on refreshed data, so that a large service that changes constantly costs little."""
+RETRY_TICKS: Final = 3
+"""The delay before a failed refresh is repeated, so that other entries get their turn meanwhile."""
+AGE_S_MAX: Final = 300.0
+"""The age at which any entry is refreshed, because the change counters cover only services."""
+SCAN_S: Final = 10.0
+"""How often the ages of the entries are checked. It is short compared with ``AGE_S_MAX``."""
+UNUSED_S: Final = 7 * 86_400.0
+"""How long an entry stays without a request. A connection pool can run for days on one lookup."""
+_ANY_ADDRESS: Final = account_at("")
+"""An account that stands for all clients without a token, whatever their address."""
+
+Refresh = Callable[[Entry], Awaitable[None]]
 
 
 class NodeSnapshot(msgspec.Struct, frozen=True, gc=False):
@@ -161,3 +201,130 @@ class Lookups:
     async def _save(self, *, is_last: bool) -> None:
         self.honor_revocation()
         await self.cache.save(is_last=is_last)
+
+
+class _Scan(msgspec.Struct, frozen=True):
+    """The result of a search for outdated entries, and the state in which the search was made."""
+
+    outdated: list[Entry] = []
+    change_counters: bytes = b""
+    default_token: str = ""
+    at_s: float = 0.0
+
+
+class Refresher:
+    """The task that finds outdated entries on each tick, and refreshes a few of them."""
+
+    def __init__(self, cache: Cache, session: AgentSession, refresh: Refresh) -> None:
+        """``refresh`` fetches the current response for an entry, and stores it in the cache."""
+        self._cache = cache
+        self._session = session
+        self._refresh = refresh
+
+    async def run(self) -> None:
+        scan = _Scan()
+        while True:
+            await asyncio.sleep(TICK_S)
+            if not self._session.is_in_sync:
+                continue
+
+            now_s = time.monotonic()
+            if self._needs_new_scan(scan, now_s):
+                scan = self._scan(scan, now_s)
+            await self._refresh_some(scan.outdated, now_s)
+
+    def _needs_new_scan(self, scan: _Scan, now_s: float) -> bool:
+        if scan.outdated:
+            return True  # The previous tick has refreshed some entries, so the list is obsolete.
+        return (
+            self._session.reporter.change_counters != scan.change_counters
+            or self._session.default_token() != scan.default_token
+            or now_s - scan.at_s > SCAN_S
+        )
+
+    def _scan(self, previous: _Scan, now_s: float) -> _Scan:
+        """Drop the entries that are no longer needed, and find the outdated ones."""
+        default_token = self._session.default_token()
+        if default_token != previous.default_token:
+            self._outdate_default_token(is_replaced=bool(previous.default_token))
+
+        for entry in self._cache:
+            if now_s - entry.used_s > UNUSED_S:
+                self._cache.drop(entry.key)
+
+        change_counters = self._session.reporter.change_counters
+        outdated = self._outdated(change_counters, now_s)
+        return _Scan(outdated, change_counters, default_token, now_s)
+
+    def _outdate_default_token(self, *, is_replaced: bool) -> None:
+        """Force a refresh of the entries for the token that the agent lends to its clients.
+
+        Call this when that token has changed, because the new one may have other grants.
+        """
+        for entry in self._cache:
+            if not entry.uses_default_token:
+                continue
+            entry.stamp = b""  # An empty stamp forces a refresh.
+
+            # An entry that stores no request cannot be refreshed, so it must go with its token.
+            if is_replaced and not entry.request:
+                self._cache.drop(entry.key)
+
+    def _outdated(self, change_counters: bytes, now_s: float) -> list[Entry]:
+        """Return the entries whose services have changed, and at most one that is merely old.
+
+        The accounts take turns in the result, so that one of them cannot delay the others. That
+        matters most when the registry revokes any client's token, which outdates all entries. Each
+        account's first refresh then comes early, and shows whether its token still works.
+        """
+        changed: list[Entry] = []
+        old: list[Entry] = []
+        for entry in sorted(self._cache, key=_refresh_order):
+            if not self._cache.can_refresh(entry):
+                continue
+            if entry.stamp != stamp_of(change_counters, entry.counters):
+                changed.append(entry)
+            elif now_s - entry.checked_s > AGE_S_MAX:
+                old.append(entry)
+
+        changed_in_turns = in_turns(changed, _account_for_turns, size_of=lambda entry: entry.size)
+        return changed_in_turns + old[:1]
+
+    async def _refresh_some(self, outdated: list[Entry], now_s: float) -> None:
+        """Refresh the first few entries, except those that were attempted in the last few ticks."""
+        attempted_before_s = now_s - RETRY_TICKS * TICK_S
+        due = [entry for entry in outdated if entry.attempted_s <= attempted_before_s]
+        for entry in due[:REFRESHES_PER_TICK]:
+            is_still_cached = self._cache.get(entry.key) is entry
+            if is_still_cached:
+                await _try_refresh(self._refresh, entry)
+                entry.attempted_s = time.monotonic()
+                await asyncio.sleep(len(entry.body) / REFRESH_BYTES_PER_S)
+
+
+async def _try_refresh(refresh: Refresh, entry: Entry) -> None:
+    try:
+        async with asyncio.timeout(LATE_S):
+            await refresh(entry)
+    except (TimeoutError, WaypostError):
+        pass
+    except Exception:  # A client chose the request, so it must not be able to stop the agent.
+        log.exception("The refresh of a cached response failed unexpectedly.")
+
+
+def _refresh_order(entry: Entry) -> tuple[bool, float]:
+    """Sort the least recently checked entries first, but all disposable ones last.
+
+    An entry is disposable if any made-up name yields such a response, as with "not found".
+    """
+    return entry.is_disposable, entry.checked_s
+
+
+def _account_for_turns(entry: Entry) -> str:
+    """Return the account in whose turn an entry is refreshed.
+
+    A client without a token could look up made-up names from many addresses, and get a turn for
+    each address. The disposable entries of all such clients therefore share one account.
+    """
+    has_no_identity = is_address(entry.account)
+    return _ANY_ADDRESS if entry.is_disposable and has_no_identity else entry.account

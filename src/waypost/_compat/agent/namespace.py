@@ -8,8 +8,7 @@ responses and its journal of registrations keep the short names. After a change 
 
 import logging
 
-from waypost._compat.agent.cache import Cache
-from waypost._compat.agent.cache_file import Origin
+from waypost._compat.agent.cache import Cache, Origin
 from waypost._compat.agent.journal import Journal
 
 log = logging.getLogger("waypost.agent")

@@ -7,6 +7,21 @@ made (the *journal*) with the instances and checks that the catalog has on this 
 A listing is already slightly old when it arrives. The journal therefore numbers its events, and the
 agent notes the current number before each heartbeat. This is the listing's *position*. A request
 that the registry has confirmed after that position may be missing from the listing.
+
+Compare an agent's journal with a *listing* of what the catalog has on this machine.
+
+The journal has the latest request about each service, check and maintenance flag (the request's
+*subject*). A request either registers or removes its subject, and is *pending* until the registry
+confirms it. There are two cases:
+
+- The agent's session is new, so the registry may have lost anything. ``repeat_all`` makes the
+  requests pending again. That includes removals, because a restored backup may have their subjects.
+- The session is unchanged, so the listing is right. ``drop_obsolete`` forgets the requests that it
+  contradicts, so that the agent never undoes a removal by an operator or by a failing check.
+
+The removal of an *inline* check needs special care. Say that a client registers the service "web"
+with a check in the same request, and later removes only that check. Repeating the registration of
+"web" would bring the check back. The removal is therefore kept, and is repeated afterward.
 """
 
 import asyncio
@@ -14,15 +29,18 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from waypost._compat.agent import journal_comparison
-from waypost._compat.agent.check_exchange import CheckExchange
-from waypost._compat.agent.connections import NodeConnections
-from waypost._compat.agent.journal import Journal
-from waypost._compat.agent.link import Link
+from waypost._compat.agent.checks import CheckExchange
+from waypost._compat.agent.connections import Link, NodeConnections
+from waypost._compat.agent.journal import Entry, Journal, ListedSubjects
 from waypost._compat.agent.replay import Replay
 from waypost._compat.agent.reporter import Reporter
 from waypost._compat.agent.sync_state import Phase, SyncState
 from waypost._protocol.native import agent_wire
+from waypost._protocol.native.agent_wire import AgentEntries
+from waypost._server.tenants import in_turns
+
+REMOVALS_BYTES_MAX: Final = 256 << 10
+"""The space for confirmed removals, which fits about 400. Containers rarely reuse their ids."""
 
 LISTED_BYTES_PER_S: Final = 4 << 20
 """The maximum rate of listings, which bounds a node's work if checks change constantly."""
@@ -31,6 +49,70 @@ RECONCILED_PER_S: Final = 50_000
 CATCH_UP_S: Final = 2.0
 """How long pending registrations keep the agent out of sync. Hundreds are sent in this time."""
 _CATCHING_UP: Final = "The agent is sending its registrations to the registry."
+
+
+def repeat_all(journal: Journal, listing: AgentEntries, machine: str) -> None:
+    """Make all entries pending, except for the removals that have nothing left to remove."""
+    listed = ListedSubjects(listing, machine)
+    registered = {(entry.kind, entry.id) for entry in journal if not entry.is_removal}
+    for entry in journal:
+        if not entry.is_removal:
+            journal.set_pending(entry, is_pending=True)
+            continue
+
+        # Repeating a registration brings back its subject, and a service's inline checks.
+        may_come_back = entry.is_inline or (entry.kind, entry.id) in registered
+        if may_come_back or listed.has_subject_of(entry):
+            journal.set_pending(entry, is_pending=True)
+
+
+def drop_obsolete(
+    journal: Journal, listing: AgentEntries, machine: str, listing_position: int
+) -> None:
+    """Drop the confirmed entries that the listing contradicts, and the oldest removals.
+
+    The listing is sure to include the confirmations up to the journal's ``listing_position``.
+    """
+    listed = ListedSubjects(listing, machine)
+    tokens_with_services = {
+        entry.request.token for entry in journal if entry.kind == "service" and not entry.is_removal
+    }
+
+    droppable_removals: list[Entry] = []
+    newest_first = reversed(list(journal))
+    for entry in newest_first:
+        if entry.is_pending or entry.confirmation_position > listing_position:
+            continue  # The listing may not show this entry's effect yet.
+
+        if _is_obsolete(entry, listing, listed):
+            journal.drop(entry)
+        elif entry.is_inline and entry.request.token in tokens_with_services:
+            continue  # One of the token's services may have this check in its registration.
+        elif entry.is_removal:
+            droppable_removals.append(entry)
+
+    _limit_removals(journal, droppable_removals)
+
+
+def _is_obsolete(entry: Entry, listing: AgentEntries, listed: ListedSubjects) -> bool:
+    """Return True if a confirmed entry no longer describes the state of the catalog."""
+    if entry.kind == "status":
+        return entry.has_expired(listing)
+    if entry.is_removal:
+        return listed.has_subject_of(entry)  # The subject has been registered again.
+    return not listed.has_subject_of(entry)  # The subject has been removed.
+
+
+def _limit_removals(journal: Journal, newest_first: list[Entry]) -> None:
+    """Drop the removals beyond ``REMOVALS_BYTES_MAX``. The accounts share that space equally."""
+    removals = in_turns(
+        newest_first, account_of=lambda entry: entry.account, size_of=lambda entry: entry.size
+    )
+    size = 0
+    for entry in removals:
+        size += entry.size
+        if size > REMOVALS_BYTES_MAX:
+            journal.drop(entry)
 
 
 class Reconciler:
@@ -105,11 +187,11 @@ class Reconciler:
         is_new_session = journal.use_session(session_id)
         if is_new_session:
             # The registry may have lost the registrations together with the old session.
-            journal_comparison.repeat_all(journal, self._listing, self._machine)
+            repeat_all(journal, self._listing, self._machine)
             if self._replay.has_pending():
                 self._sync.lose(_CATCHING_UP)
         else:
-            journal_comparison.drop_obsolete(journal, self._listing, self._machine, position)
+            drop_obsolete(journal, self._listing, self._machine, position)
 
         if self._reporter.is_session_open and self._sync.phase is Phase.OUT_OF_SYNC:
             self._sync.start_catching_up(_CATCHING_UP)

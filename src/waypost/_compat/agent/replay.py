@@ -8,27 +8,39 @@ requests with the same token wait for it, so a refused or throttled client delay
 The session calls ``resume`` after each heartbeat, with the current *listing* of what the catalog
 has on this machine. The journal numbers its events, and such a number is a *position*. A listing is
 sure to include the requests that were confirmed before its position.
+
+Choose the order in which an agent sends the pending requests of its journal.
+
+The *journal* has the registrations of the agent's clients. An entry is *pending* if the registry
+may lack it. Each request is sent with the token that it arrived with, and counts toward an
+*account*: the identity behind that token, or the client's address while the identity is unknown.
+
+The functions have these arguments in common:
+
+- ``default_hash`` is the hash of the token that the agent lends to clients without one. A request
+  is skipped if it has already failed because that token has expired.
+- ``account_of`` returns the account that is now known for a request.
+- ``held`` has the tokens whose requests must wait before their next attempt.
 """
 
 import asyncio
 import enum
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container, Iterator
 from typing import Final
 
 import msgspec
 
 from waypost._compat.agent.accounts import Accounts
-from waypost._compat.agent.journal import Journal
-from waypost._compat.agent.journal_entries import Entry
-from waypost._compat.agent.journal_order import requests_to_send, update_accounts
+from waypost._compat.agent.journal import KIND_ORDER, Entry, Journal
 from waypost._compat.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage
 from waypost._os.log_limit import LogLimit
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.health_checks import abbreviated
 from waypost._protocol.native.agent_wire import AgentEntries
 from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.tenants import in_turns, is_address
 from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.agent")
@@ -49,6 +61,61 @@ LOGGED_MAX: Final = 10
 """The number of rejections that are logged per minute, enough to show their causes."""
 _LOOKUP_S: Final = 0.1
 """How long to wait for the node to name a token's account. This allows several round trips."""
+
+
+def requests_to_send(
+    journal: Journal,
+    default_hash: bytes,
+    account_of: Callable[[Request], str],
+    held: Container[str],
+) -> list[Entry]:
+    """Return the requests to send, ordered by kind and arrival. The accounts take turns."""
+    entries = list[Entry]()
+    accounts_by_token = dict[str, str]()
+    for token, sendable in _sendable_by_token(journal, default_hash, held):
+        entries += sendable
+
+        # A token's entries can have different accounts, if ``update_accounts`` had no room to move
+        # all of them. They must keep their order, so they all take the turns of one account.
+        first = sendable[0]
+        account = account_of(first.request)
+        is_identity_known = not is_address(account)
+        accounts_by_token[token] = account if is_identity_known else first.account
+
+    entries.sort(key=lambda entry: (KIND_ORDER[entry.kind], entry.arrival_position))
+    return in_turns(entries, lambda entry: accounts_by_token[entry.request.token])
+
+
+def update_accounts(
+    journal: Journal,
+    default_hash: bytes,
+    account_of: Callable[[Request], str],
+    held: Container[str],
+) -> None:
+    """Count the requests to send toward the identities of their tokens, where these are known.
+
+    A request that arrives with a new token during an outage first counts toward its client's
+    address, because only a node can name the token's identity.
+    """
+    for _, sendable in _sendable_by_token(journal, default_hash, held):
+        account = account_of(sendable[0].request)
+        if is_address(account):
+            continue  # The identity is still unknown.
+        for entry in sendable:
+            if entry.account != account:
+                journal.move_if_room(entry, account)
+
+
+def _sendable_by_token(
+    journal: Journal, default_hash: bytes, held: Container[str]
+) -> Iterator[tuple[str, list[Entry]]]:
+    for token, pending in journal.pending_by_token.items():
+        if token in held:
+            continue
+        entries = pending.values()
+        sendable = [entry for entry in entries if not entry.waits_for_new_token(default_hash)]
+        if sendable:
+            yield token, sendable
 
 
 class _Outcome(enum.Enum):

@@ -7,11 +7,14 @@ Reports also protect the catalog from outdated statuses of the health checks tha
   reopen an expired session, because the instance would look healthy (see ``REOPENING_DELAY_S``).
 - If the agent cannot fetch its checks or send their results for a long time, the report itself
   names the failed checks (see ``LOST_CHECKS_S``).
+
+Track the removal of an agent's machine from the registry, which ``consul leave`` requests.
 """
 
 import asyncio
 import contextlib
 import logging
+import math
 import secrets
 import time
 from collections.abc import Callable
@@ -21,12 +24,10 @@ from msgspec import structs
 
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.login import UnreadableJwt
-from waypost._compat.agent.check_exchange import CheckExchange
-from waypost._compat.agent.connections import NodeConnections
-from waypost._compat.agent.departure import Departure
+from waypost._compat.agent.checks import CheckExchange
+from waypost._compat.agent.connections import NeededApis, NodeConnections
 from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.namespace import AgentNamespace
-from waypost._compat.agent.needed_apis import NeededApis
 from waypost._compat.agent.sync_state import SyncState
 from waypost._protocol.native import agent_wire, wire
 from waypost.errors import (
@@ -37,6 +38,13 @@ from waypost.errors import (
     Unauthenticated,
     WaypostError,
 )
+
+LAST_WRITES_S: Final = 5.0
+"""How long a leaving agent waits for the writes that it has already forwarded.
+
+Most writes are committed much sooner. The limit is for a transaction that blocks.
+"""
+LEAVING: Final = "The agent is leaving."
 
 log = logging.getLogger("waypost.agent")
 
@@ -56,6 +64,30 @@ LOST_CHECKS_S: Final = 30.0
 """How long the requests about checks may fail before the reports name the failed checks."""
 _OTHER_NODE_S: Final = LOST_CHECKS_S / 3
 """How long the requests about checks may fail before the agent tries another node."""
+
+
+class Departure:
+    """The progress of leaving.
+
+    After ``begin``, the agent refuses new writes and waits for those in progress. A registration
+    that arrived after the machine's removal would stay in the catalog, because no session could
+    expire. The agent then asks the registry to remove the machine, and sets ``has_left``.
+    """
+
+    def __init__(self) -> None:
+        self.is_leaving = False
+        self.has_left = asyncio.Event()
+        self.writes_in_progress = 0
+        self._wait_until_s = math.inf
+
+    def begin(self) -> None:
+        """Start to leave. A repeated call does not extend the wait for writes."""
+        self.is_leaving = True
+        self._wait_until_s = min(self._wait_until_s, time.monotonic() + LAST_WRITES_S)
+
+    def may_remove_machine(self, now_s: float) -> bool:
+        """Return True if the agent is leaving, and no longer waits for writes."""
+        return self.is_leaving and (not self.writes_in_progress or now_s >= self._wait_until_s)
 
 
 class Reporter:

@@ -22,15 +22,13 @@ from collections.abc import Callable
 
 from waypost._client.link.connection import NodeConnection
 from waypost._compat.agent.accounts import Accounts
-from waypost._compat.agent.check_exchange import CheckExchange
-from waypost._compat.agent.connections import NodeConnections
-from waypost._compat.agent.departure import LEAVING, Departure
+from waypost._compat.agent.checks import CheckExchange
+from waypost._compat.agent.connections import NeededApis, NodeConnections
 from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.namespace import AgentNamespace
-from waypost._compat.agent.needed_apis import NeededApis
 from waypost._compat.agent.reconciler import Reconciler
 from waypost._compat.agent.replay import Replay
-from waypost._compat.agent.reporter import BATCH_S, REPORT_S, Reporter
+from waypost._compat.agent.reporter import BATCH_S, LEAVING, REPORT_S, Departure, Reporter
 from waypost._compat.agent.sync_state import Phase, SyncState
 from waypost._compat.agent.tunnels import NotSent, Request
 from waypost._protocol.access.connection_string import ConnectionString

@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from waypost._compat.agent.cache_entry import XDS_SUBJECT, Entry, Key
+from waypost._compat.agent.cache import XDS_SUBJECT, Entry, Key
 from waypost._compat.agent.lookups import Lookups
 from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import BACKGROUND, NO_TOKEN, Request, Tunnels
@@ -34,8 +34,7 @@ from waypost._compat.xds import tunnel as frames
 from waypost._compat.xds.messages import DELTA_REQUEST, DELTA_RESPONSE, SOTW_RESPONSE
 from waypost._compat.xds.names import service_of
 from waypost._compat.xds.nodes import NAMESPACE_PREFIX
-from waypost._compat.xds.resources import EDS, LDS, Kind, Resource
-from waypost._compat.xds.responses import Response
+from waypost._compat.xds.resources import EDS, LDS, Kind, Resource, Response
 from waypost._compat.xds.schema import ANY, Message, encode, parse
 from waypost._compat.xds.server import SERVICE
 from waypost._compat.xds.tunnel import Opening, Status, Tunnel

@@ -6,31 +6,44 @@ that starts during the outage has no resources yet, so ``xds_fallback`` sends it
 
 Most streams subscribe to resources. On the others, the client sends *reports*, such as statistics
 about its calls.
+
+The agent's end of one xDS stream from a gRPC client.
+
+Serve an xDS stream from the agent's cache, because no node has accepted the stream.
+
+This is for the gRPC clients that start during an outage. A client that was already running has its
+resources, which may be newer than the cached ones, so the agent does not replace them. The requests
+of such a client contain the version that it has, whereas those of a new client contain none.
 """
 
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, cast
 
 import grpc
 import grpc.aio
 
 from waypost._compat.agent import forwarding, lookups
-from waypost._compat.agent.cache_entry import Key
+from waypost._compat.agent.cache import Key
 from waypost._compat.agent.consul_reads import POLL_S
 from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import NotSent, Request
 from waypost._compat.agent.xds_cache import XdsCache, token_for_node
-from waypost._compat.agent.xds_client import ClientStream
-from waypost._compat.agent.xds_fallback import CacheFallback
 from waypost._compat.xds import tunnel as frames
 from waypost._compat.xds.grpc_server import room_for
+from waypost._compat.xds.messages import decode_sotw, encode_sotw
+from waypost._compat.xds.resources import Kind, Response
+from waypost._compat.xds.server import SERVICE
 from waypost._compat.xds.tunnel import Opening, Status, Tunnel
+from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost.errors import Unavailable
+
+Context = grpc.aio.ServicerContext[bytes, bytes]
 
 TOKEN_S: Final = 1.0
 """How often a stream checks for a new default token. The agent reads that file every second."""
@@ -42,6 +55,125 @@ The agent's own connection can be healthy while that of one stream hangs, and gR
 """
 UNCACHED_OPEN_S: Final = frames.PING_S
 """The timeout for opening any other stream, which is as long as the interval between two pings."""
+
+
+class ClientStream:
+    """Reads the requests of one stream, and can look at a request without consuming it."""
+
+    def __init__(self, context: Context, method: str, client_info: ClientInfo) -> None:
+        self.context = context
+        self.method = method
+        self.client_info = client_info
+        self.is_cacheable = method == f"{SERVICE}/StreamAggregatedResources"
+        """True for the state-of-the-world method, the only one whose responses the agent caches."""
+        self.carries_reports = not method.startswith(SERVICE)
+        """True if the client sends reports on this stream, instead of subscribing to resources."""
+        self.namespace: str | None = None
+        """The namespace that the client has selected in its first request, or "" if it has none.
+
+        The value is None until that request is read, and stays None if the stream is not cacheable.
+        """
+        self._peeked: bytes | None = None
+
+    @property
+    def has_peeked(self) -> bool:
+        """True if ``peek`` has read a request that ``read`` has not returned yet."""
+        return self._peeked is not None
+
+    async def peek(self) -> bytes | None:
+        """Return the next request as ``read`` does, but keep it for the next call of ``read``."""
+        self._peeked = await self.read()
+        return self._peeked
+
+    async def read(self) -> bytes | None:
+        """Return the client's next request, or None if the client has closed its side."""
+        data = self._peeked
+        self._peeked = None
+        if data is None:
+            data = await self._receive()
+        if data is None:
+            return None
+
+        await pause(Priority.INPUT)
+        if self.is_cacheable and self.namespace is None:
+            first_request, _ = decode_sotw(data)
+            self.namespace = first_request.namespace
+        return data
+
+    async def _receive(self) -> bytes | None:
+        """Receive a request, and charge the client for its memory until the next call."""
+        self.client_info.set_bytes(UNFINISHED, 0)
+        received = cast("object", await self.context.read())
+        if not isinstance(received, bytes):
+            return None  # gRPC returns a sentinel object at the end of the stream.
+
+        self.client_info.set_bytes(UNFINISHED, len(received))
+        return received
+
+
+class CacheFallback:
+    """Responds to the requests of one stream with the resources that are cached for its token."""
+
+    def __init__(self, cache: XdsCache, client: ClientStream, token: str) -> None:
+        self._cache = cache
+        self._client = client
+        self._token = token
+        self._sent: dict[Kind, set[str]] = {}
+        """The names of the resources that the client has received and is still subscribed to."""
+
+    @property
+    def is_untried(self) -> bool:
+        """True if the cache might serve the stream, and ``try_first_request`` has yet to tell."""
+        return self._client.is_cacheable and not self._client.has_peeked
+
+    async def try_first_request(self) -> bool:
+        """Peek at the stream's first request, and return True if the cache has resources for it.
+
+        Each stream has one try, so later calls return False.
+        """
+        if not self.is_untried:
+            return False
+
+        request, _ = decode_sotw(await self._client.peek() or b"")
+        is_new_client = not request.version
+        names = request.names if is_new_client else ()  # A running client must get nothing.
+        response, _ = await self._find(request.kind, names)
+        return bool(response.resources)
+
+    async def serve_until(self, wait_for_end: Callable[[], Awaitable[Status]]) -> Status:
+        """Respond from the cache until ``wait_for_end`` returns the stream's final status."""
+        async with asyncio.TaskGroup() as group:
+            responding = group.create_task(self._respond_to_requests())
+            status = await wait_for_end()
+            responding.cancel()
+        return status
+
+    async def _respond_to_requests(self) -> None:
+        while (data := await self._client.read()) is not None:
+            request, _ = decode_sotw(data)
+            has_them_from_earlier_stream = request.version and request.kind not in self._sent
+            if not has_them_from_earlier_stream:
+                await self._respond(request.kind, request.names)
+
+    async def _respond(self, kind: Kind, subscribed: tuple[str, ...]) -> None:
+        """Send the cached resources that a request lists, if the client would gain from them."""
+        response, version = await self._find(kind, subscribed)
+        cached = {resource.name for resource in response.resources}
+
+        # Each request lists all subscriptions of its kind, so the client has dropped any others.
+        already_sent = self._sent.get(kind, set[str]())
+        already_sent.intersection_update(subscribed)
+
+        # The client would delete a listener or a cluster that a response lacks. The response must
+        # therefore have everything that was sent before, and it is useful only if it has more.
+        if cached.issuperset(already_sent) and cached != already_sent:
+            self._sent[kind] = cached
+            message = b"".join(encode_sotw(response, version))
+            async with room_for(len(message), self._client.client_info):
+                await self._client.context.write(message)
+
+    async def _find(self, kind: Kind, names: Iterable[str]) -> tuple[Response, str]:
+        return await self._cache.find(self._token, self._client.namespace or "", kind, names)
 
 
 class StreamRelay:

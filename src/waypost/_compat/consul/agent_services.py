@@ -6,6 +6,8 @@ together with its node and its checks.
 
 A Nomad client with the ``nomad`` grant may remove the services of the jobs on its machine, and may
 register them again. ``with_job_permission`` and ``acting_as_job`` give it those permissions.
+
+Handlers for ``/v1/agent/leave`` and ``/v1/agent/force-leave``.
 """
 
 from collections.abc import Mapping
@@ -30,6 +32,7 @@ from waypost._compat.consul.service_forms import (
     validate_service_form,
 )
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._protocol.native.agent_wire import AgentReport
 from waypost._protocol.native.commands import (
     Command,
     Deregister,
@@ -42,8 +45,10 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.http_server.responses import BufferedResponse
+from waypost._server.features.agents.machines import require_removal
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost.errors import UnknownNode
 from waypost.model import Instance, Record
 
 _EMPTY: Final = BufferedResponse.of()
@@ -52,6 +57,29 @@ _NO_REASON = (
     "Maintenance mode is enabled for this {}, but no reason was provided. "
     "This is a default message."
 )
+
+
+async def leave(call: Call) -> BufferedResponse:
+    """Confirm that the client may make its agent leave. The agent then leaves by itself."""
+    agent = call.forwarding_agent
+    require_removal(call.reads.name if agent is None else agent.name)
+    if agent is None:
+        raise ConsulError(
+            404,
+            "/v1/agent/leave is supported only by an agent. Send SIGTERM to stop a node, and use "
+            "'waypost cluster remove' to remove it.",
+        )
+    return BufferedResponse.of()
+
+
+async def force_leave(call: Call) -> BufferedResponse:
+    """Remove a machine and its services at once, as Consul does with ``prune``."""
+    call.require_rest("node name")
+    try:
+        await call.features.agents.machines.leave(AgentReport(call.rest, ""))
+    except UnknownNode as error:
+        raise ConsulError(404, error.message) from None
+    return BufferedResponse.of()
 
 
 # Registration

@@ -17,7 +17,7 @@ from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.filters import Test, match_all, parse
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.state import ConsulState
-from waypost._compat.consul.table_topics import DigestTable
+from waypost._compat.consul.topics import DigestTable
 from waypost._net.ip import is_loopback
 from waypost._protocol.access.key_names import full_key
 from waypost._protocol.health_checks import NodeName

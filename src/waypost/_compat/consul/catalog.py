@@ -37,7 +37,7 @@ from waypost._compat.consul.filters import (
     match_all,
     wanted_meta,
 )
-from waypost._compat.consul.lookups import Lookup
+from waypost._compat.consul.lookups import Lookup, read_service, reply_with_entries
 from waypost._compat.consul.names import service_of
 from waypost._compat.consul.precedence import may_change, put_by_id, rank_of
 from waypost._compat.consul.registration import (
@@ -47,7 +47,6 @@ from waypost._compat.consul.registration import (
     remove_same_id,
 )
 from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
-from waypost._compat.consul.service_reads import read_service, reply_with_entries
 from waypost._protocol.check_validation import validate_node
 from waypost._protocol.health_checks import NodeEntry
 from waypost._protocol.native.commands import (

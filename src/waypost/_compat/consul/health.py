@@ -5,7 +5,6 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
-from waypost._compat.consul.cached_service import CachedService
 from waypost._compat.consul.call import Call, decode_json, encode_array, encode_json
 from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.check_view import render_check
@@ -19,10 +18,9 @@ from waypost._compat.consul.filters import (
     match_all,
     wanted_meta,
 )
-from waypost._compat.consul.lookups import Lookup
+from waypost._compat.consul.lookups import CachedService, Lookup, read_service, reply_with_entries
 from waypost._compat.consul.names import service_of
 from waypost._compat.consul.node_view import has_meta
-from waypost._compat.consul.service_reads import read_service, reply_with_entries
 from waypost._compat.consul.state import ConsulState
 from waypost._protocol.health_checks import ALIVE
 from waypost._server.api.http_server.app import Response

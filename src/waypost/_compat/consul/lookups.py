@@ -11,34 +11,293 @@ A lookup has three steps:
 2. Compute an *offer* for each of them, which says whether it is listed and with which weight. An
    offer depends on the other selected instances (see ``_protocol.routing.offers``).
 3. Encode each instance's *entry*, its element of the JSON array, according to its offer.
+
+Encode the instances of a service through the shared cache, ``registry.reads.encodings``.
+
+Consul's formats show more than an instance's row: its checks, its node, and whether it is a
+fallback. This module builds the cache key from all of that. Whatever the views (``catalog_view``)
+begin to read from the catalog must be added to ``CachedService.encode``.
+
+Run a query for one service, whose instances may be at this site or at others.
+
+A handler first calls ``read_service``, which waits as the query demands and finds the sites to read
+from. It then passes the result to ``reply_with_entries``, with a function that builds the body.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Hashable, Mapping
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar, TypeVarTuple
 
 import msgspec
 from msgspec.structs import replace
 
-from waypost._compat.consul.cached_service import CachedService, Member
-from waypost._compat.consul.call import Call, decode_json, encode_json
+from waypost._compat.consul.call import JSON, Build, Call, decode_json, encode_json, read_headers
 from waypost._compat.consul.catalog_view import CatalogView, Render, is_passing
+from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.filters import Datum, Test
+from waypost._compat.consul.names import node_of, service_id_of
 from waypost._compat.consul.state import ConsulState
 from waypost._compat.listings import default_weight_meta
-from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
+from waypost._protocol.routing.offers import Candidate, Offer, Offers, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
-from waypost._server.catalog.rows import unpack
+from waypost._server.api.http_server.app import Response, response_of
+from waypost._server.catalog.rows import Row, pack, unpack
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
+from waypost._server.registry.consumers import Consumer
+from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.reads.own_service import OWN_SERVICE
-from waypost._server.runtime.chunking import cooperatively, in_slices, json_array
-from waypost.model import InstanceId, Record
+from waypost._server.registry.reads.shared import Version
+from waypost._server.registry.restores import RECENT
+from waypost._server.runtime.chunking import (
+    cooperatively,
+    in_slices,
+    json_array,
+    sorted_cooperatively,
+)
+from waypost.model import InstanceId, InstanceKey, Record, Revision, ServiceName
+
+_T = TypeVar("_T")
+_Options = TypeVarTuple("_Options")
+
+_ANY_AGE_MS: Final = -1
+"""The limit on staleness that accepts data of any age."""
 
 _OMITTED: Final = b""
 """Stands for the JSON of an entry that is not in the response. ``json_array`` skips it."""
 
 _SiteWeights = Mapping[tuple[str, InstanceId], int]
 """Weights by site and instance id, which apply if the sites of a service have different rules."""
+
+
+class Member(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
+    """An instance, with the fields that a list needs without decoding it. It sorts as in Consul."""
+
+    node: str
+    service_id: str
+    row: Row
+    key: InstanceKey
+    site: str
+    is_suspect: bool
+    candidate: Candidate
+
+
+def _member_of(row: Row) -> Member:
+    record = unpack(row)
+    instance = record.instance
+    return Member(
+        node_of(instance),
+        service_id_of(instance),
+        row,
+        (instance.service, instance.id),
+        record.site,
+        record.suspect,
+        candidate_of(record),
+    )
+
+
+class CachedService:
+    """One service at one site, as a principal sees it. Create a new object for each request."""
+
+    def __init__(self, site: ConsulState, name: ServiceName, namespace: str) -> None:
+        self._site = site
+        self._name = name
+        self._namespace = namespace
+        self._servers = site.servers()
+        self._cache = encodings()
+        self._context = pack((site.datacenter, self._servers, site.service_key(name, namespace)))
+        self.offers = Offers(None)
+        """Decides which suspect instances are fallbacks. ``members`` sets it if there are any."""
+
+    async def members(self) -> list[Member]:
+        """Return the sorted instances. Raise ``Denied`` if the principal may not see them."""
+        catalog = self._site.reads.catalog
+        rule = catalog.routing(self._name)
+        unsorted = (self._cache.call(_member_of, row) for row in catalog.rows(self._name))
+        members = list[Member]()
+        candidates = list[Candidate]()
+        has_suspect = False
+        async for member in cooperatively(await sorted_cooperatively(unsorted)):
+            members.append(member)
+            candidates.append(member.candidate)
+            has_suspect |= member.is_suspect
+
+        if has_suspect:
+            self.offers = await in_slices(offers_for(rule, candidates))
+        return members
+
+    def is_fallback(self, member: Member) -> bool:
+        return member.is_suspect and self.offers[member.candidate].role == "serving"
+
+    def encode(
+        self,
+        member: Member,
+        encode: Callable[[CatalogView, Record, *_Options], _T],
+        *options: *_Options,
+    ) -> _T:
+        """Return the cached result of ``encode`` for a view, the instance and the options."""
+        # Hiding the secrets of checks is slow. The key has the whole checks instead, and the
+        # context has the grants that decide what is hidden.
+        whole = self._site.whole.catalog
+        node = member.node
+        own_checks = whole.checks.own(member.key)
+        node_checks = whole.checks.of_node(node)
+        entry = whole.nodes.entries.get(node)
+
+        surroundings = b""
+        if own_checks or node_checks or entry:
+            is_node_visible = node in self._site.reads.catalog.nodes.entries
+            declared = whole.declared(unpack(member.row))  # Without checks, the row has it.
+            surroundings = pack((own_checks, node_checks, declared, entry, is_node_visible))
+
+        is_fallback = member.is_suspect and self.is_fallback(member)
+        key = encode, self._context, member.row, surroundings, is_fallback, *options
+        return self._cache.get(key, self._encode_afresh, member, encode, options)
+
+    def _encode_afresh(
+        self, member: Member, encode: Callable[..., _T], options: tuple[object, ...]
+    ) -> _T:
+        # A view from an earlier time slice could show older data than the key has.
+        site = self._site
+        view = CatalogView(site.reads.catalog, self._servers, site.datacenter, self._namespace)
+        view.checks.offers[self._name] = self.offers
+        return encode(view, unpack(member.row), *options)
+
+
+class ServiceRead(msgspec.Struct, frozen=True):
+    """What a handler needs to respond to a query for a service."""
+
+    index: Revision
+    service: str
+    """The service that the requested name resolves to."""
+    sites: list[ConsulState]
+    replica_age_ms: int = 0
+    """The age of the data that was replicated from other sites, or 0 if only one site is read."""
+
+
+class _ServiceLane(NamedTuple):
+    """Identifies the responses that are built one at a time, which limits their memory."""
+
+    service: str
+    audience: Hashable
+    """Stands for the principal of a filtered query. It is None for all unfiltered queries."""
+
+
+async def read_service(call: Call, name: str) -> ServiceRead:
+    """Wait until the consistency mode and the blocking index of a query are satisfied."""
+    # A query that names a datacenter reads only that site.
+    names_datacenter = bool(call.query.datacenter)
+    view = call.reads if names_datacenter else call.reads.across_sites()
+
+    # Just after a restore from a backup, a service's providers may not have returned yet, so the
+    # list that a client already has is better than this node's. Consul's clients recognize the
+    # first words of this error as temporary, and keep their lists. The built-in service consists
+    # of the servers, so it has no providers to wait for.
+    if name != OWN_SERVICE and view.awaits_providers(name):
+        raise ConsulError(500, f"No cluster leader: {RECENT}")
+
+    is_wanted_but_absent = (
+        not names_datacenter and view.catalog.shows(name) and not view.catalog.service(name)
+    )
+    if is_wanted_but_absent:
+        return await _read_as_consumer(call, name)
+    return await _read_here_or_across_sites(call, name)
+
+
+async def _read_as_consumer(call: Call, name: str) -> ServiceRead:
+    """Read a visible service that has no instances, and record that the client wants it."""
+    consumers = call.features.registry.node.observers.consumers
+    account = identity_name(PRINCIPAL.get())
+    consumers.note_lookup(name, account)
+
+    # A blocking query may last for minutes, so count it as a consumer for all of that time.
+    # The node cannot ask a Consul client which instances it picks, so ``request_sample`` is empty.
+    consumer = Consumer(account, name=lambda: account or "consul", request_sample=lambda: None)
+    consumers.add(name, consumer)
+    try:
+        return await _read_here_or_across_sites(call, name)
+    finally:
+        consumers.remove(name, consumer)
+
+
+async def _read_here_or_across_sites(call: Call, name: str) -> ServiceRead:
+    """Read a service from all sites if other sites may provide it, and otherwise from one."""
+    has_sites = bool(call.reads.site_names)
+    names_datacenter = bool(call.query.datacenter)
+    is_built_in = name == OWN_SERVICE
+    if has_sites and not names_datacenter and not is_built_in:
+        return await _read_across_sites(call, name)
+
+    index = await call.read(call.state.topic_at_site(name, call.query.index))
+    return ServiceRead(index, name, [call.state])
+
+
+async def _read_across_sites(call: Call, name: str) -> ServiceRead:
+    """Wait for a service at all sites, and then find the sites that provide its instances."""
+    here = call.state
+    query = call.query
+    across = call.reads.across_sites()
+    topic = here.topic_across_sites(name, query.index)
+    if query.consistency == "consistent":
+        await across.catch_up(name)
+    index = await call.read(topic)
+
+    max_stale_ms = query.max_stale_ms if query.consistency == "stale" else _ANY_AGE_MS
+    age_ms = across.age_ms_of(name, max_stale_ms)
+
+    # If this node lacks a site's data, it may wrongly conclude that the service has no usable
+    # instances. ``require_sites`` raises an error in that case. A query that also accepts unhealthy
+    # instances is exempt, as long as some instances are known.
+    location = across.locate(name)
+    accepts_partial_list = not query.is_set("passing") and bool(location.instances)
+    if not accepts_partial_list:
+        across.require_sites(name)
+
+    sites = [here] if location.includes_here else []
+    sites += [here.sites[site.name] for site in location.sites]
+    if not location.instances:
+        sites = []
+    return ServiceRead(index, location.service, sites, age_ms)
+
+
+async def reply_with_entries(
+    call: Call, result: ServiceRead, endpoint: str, build: Build
+) -> Response:
+    """Respond with an endpoint's list for one service.
+
+    The body is cached, so that it is built once for all principals with the same access to the
+    service. It is reused until the service changes at any of the sites.
+    """
+    name = result.service
+    sites = result.sites
+    cache_key = _cache_key(call, result, endpoint)
+
+    def current_version() -> Version:
+        if sites == [call.state]:
+            return call.state.service_version(name)
+        # The revisions of several sites cannot be combined into one. List them in
+        # ``Version.state`` instead, which the cache compares for equality.
+        by_site = [(site.datacenter, site.service_version(name)) for site in sites]
+        return Version(revision=0, state=by_site)
+
+    # Each principal's filtered queries have their own lane, so they cannot delay the usual query.
+    audience = call.state.audience if call.query.is_narrowed else None
+    parts = await call.cached_body(cache_key, current_version, build, _ServiceLane(name, audience))
+
+    headers = read_headers(call.reads, result.index, call.query, result.replica_age_ms)
+    return response_of(parts, JSON, headers)
+
+
+def _cache_key(call: Call, result: ServiceRead, endpoint: str) -> Hashable:
+    """Return a key with everything that affects the body, including the principal's access."""
+    query = call.query
+    service_keys = [site.body_key(result.service, call.namespace) for site in result.sites]
+    if query.is_narrowed:
+        return endpoint, query.selection, *service_keys
+
+    # Without filters, only ``passing`` affects the body. ``health.cached_entries`` looks up the
+    # body by the same key, so the two must stay alike.
+    return endpoint, query.is_set("passing"), *service_keys
 
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):

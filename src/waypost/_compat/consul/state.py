@@ -15,8 +15,14 @@ from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.nomad_history import NomadHistory
 from waypost._compat.consul.precedence import may_change, precedence, services_on
 from waypost._compat.consul.spill_over import SpillTopic, TimedIndexes
-from waypost._compat.consul.table_topics import DigestTable, Table, nodes_digest, tags_digest
-from waypost._compat.consul.topics import ServiceTopics, service_index
+from waypost._compat.consul.topics import (
+    DigestTable,
+    ServiceTopics,
+    Table,
+    nodes_digest,
+    service_index,
+    tags_digest,
+)
 from waypost._protocol.health_checks import NodeName
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_SERVICE

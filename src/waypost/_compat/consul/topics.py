@@ -3,12 +3,24 @@
 A topic is the data that a blocking query waits on. Each class implements the protocol
 ``blocking_queries.Topic``: ``index`` returns the index for a response, ``has_changed`` compares the
 data with a client's index, and ``watch`` wakes the query after a change.
+
+The topics of the blocking queries that list something from all services.
+
+A topic is the data that a blocking query waits on (see ``blocking_queries.Topic``). A ``Table``
+wakes its queries after a change to any instance. A ``DigestTable`` wakes them only if the change
+affects the property that they list, such as the tags.
 """
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Final, Generic, TypeVar
+
+import msgspec
 
 from waypost._compat.consul.blocking_queries import Wake
+from waypost._compat.consul.names import listed_name, node_of
+from waypost._compat.consul.service_view import listed_tags
 from waypost._protocol.access.key_names import full_key
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.events import UserEvent
@@ -16,7 +28,219 @@ from waypost._server.indexes import discard_from
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import Revision, ServiceName, namespace_of
+from waypost._server.runtime.chunking import cooperatively
+from waypost.model import Record, Revision, ServiceName, namespace_of
+
+COALESCE_S: Final = 0.01
+"""The delay between a catalog change and the refresh of a ``Table`` topic.
+
+The delay allows a burst of changes to be handled by a single refresh.
+"""
+_Digest = TypeVar("_Digest")
+
+
+class Table:
+    """A topic for all services, which changes whenever any instance changes."""
+
+    is_slow = False
+
+    def __init__(self, reads: ReadView, others: Callable[[], Revision]) -> None:
+        """Create the topic.
+
+        ``others`` returns the latest revision of any additional data that the query reads, such as
+        nodes.
+        """
+        self._reads = reads
+        self._others = others
+        self._notified_revision: Revision = -1
+        """The index at which the waiting queries were last woken."""
+        self._wakes: dict[Wake, None] = {}
+        self._stops: list[Callable[[], None]] = []
+        self._wake_task: asyncio.Task[None] | None = None
+
+    async def refresh(self) -> None:
+        """Bring the index up to date.
+
+        The base implementation does nothing. ``DigestTable`` overrides it.
+        """
+
+    # The Topic interface
+
+    def index(self) -> Revision:
+        return max(self._reads.catalog.history.revision, self._others())
+
+    def has_changed(self, since: Revision) -> bool:
+        return self.index() > since
+
+    def watch(self, wake: Wake) -> Callable[[], None]:
+        if not self._wakes:
+            self._stops = [
+                self._reads.listen("", self),
+                self._reads.on_checks(lambda revision, services: self._schedule_wake()),  # noqa: ARG005
+            ]
+            # Schedule a refresh now, because the catalog may have changed while no query was
+            # watching.
+            self._schedule_wake()
+        self._wakes[wake] = None
+
+        def unwatch() -> None:
+            self._wakes.pop(wake, None)
+            if not self._wakes:
+                for stop in self._stops:
+                    stop()
+                self._stops = []
+                if self._wake_task is not None:
+                    self._wake_task.cancel()
+                    self._wake_task = None
+
+        return unwatch
+
+    # Callbacks for the registry watch on all services
+
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        self._schedule_wake()
+
+    def send_changes(self, batch: ChangeBatch) -> None:  # noqa: ARG002
+        self._schedule_wake()
+
+    def send_bookmark(self, revision: int) -> None:
+        """Ignore the bookmark, which only reports the current revision and contains no changes."""
+
+    def _schedule_wake(self) -> None:
+        """Start the task that refreshes the index and wakes the queries, unless it is running."""
+        if self._wake_task is None:
+            self._wake_task = asyncio.create_task(self._wake_when_changed())
+
+    async def _wake_when_changed(self) -> None:
+        # The catalog can change during a refresh, so repeat until the revision stays the same.
+        looked_at = -1
+        while looked_at != self._reads.revision:
+            await asyncio.sleep(COALESCE_S)
+            looked_at = self._reads.revision
+            await self.refresh()
+            if (index := self.index()) != self._notified_revision:
+                self._notified_revision = index
+                for wake in list(self._wakes):
+                    wake()
+        self._wake_task = None
+
+
+class DigestTable(Table, Generic[_Digest]):
+    """A topic for one property of all services, such as their tags or their nodes.
+
+    A service's *digest* is the value of that property, or a hash of it. The table stores the digest
+    of each service, and its index is the revision at which a digest last changed. Removing a
+    service advances the index to the current revision.
+
+    The table is refreshed on each request, and shortly after each change while queries are waiting.
+    As a result, changes to other properties wake no queries, and an unused table costs nothing.
+    """
+
+    def __init__(
+        self,
+        reads: ReadView,
+        digest: Callable[[CatalogReader, ServiceName], Awaitable[_Digest]],
+        others: Callable[[], Revision],
+    ) -> None:
+        super().__init__(reads, others)
+        self._digest = digest
+        self.rows: dict[ServiceName, _Digest] = {}
+        """The digest of each service, as of the last ``refresh``."""
+        self._digested_at: dict[ServiceName, Revision] = {}
+        """The revision of each service when its digest was computed."""
+        self._last_change: Revision = 0
+        """The revision of the most recent digest change found so far."""
+        self._processed_up_to: Revision = -1
+        """The revision up to which all changes have been processed, or -1 before the first refresh.
+
+        Some later changes may also have been processed, because other tasks can modify the catalog
+        during a refresh.
+        """
+        self._refreshing = asyncio.Lock()
+        # A refresh may never come, so free a service's row as soon as the service is removed.
+        # ``on_removal`` reports only the services that are keys of the given table.
+        reads.on_removal(self.rows, self._forget)
+
+    def index(self) -> Revision:
+        # A refresh may have found a change at revision 12 but missed one at 11, because it had
+        # already passed that service. A client with the index 12 would never hear of the missed
+        # change, so the index must not exceed the revision that has been processed completely.
+        own_index = min(self._last_change, self._processed_up_to)
+        return max(own_index, self._others())
+
+    async def refresh(self) -> None:
+        # The catalog's revision advances with every write, but the history's revision is that of
+        # the last change to an instance. Only such a change requires a refresh.
+        needed = self._reads.catalog.history.revision
+        if self._processed_up_to >= needed:
+            return
+
+        async with self._refreshing:
+            if self._processed_up_to >= needed:
+                return  # Another task has refreshed the table while this one waited for the lock.
+            catalog = self._reads.catalog
+            began = catalog.revision  # The pass below sees all changes up to this revision.
+
+            # The first refresh has no earlier digests to compare with, so it cannot detect removed
+            # services. Assume that the table changed at the current revision.
+            if self._processed_up_to < 0:
+                self._last_change = began
+
+            async for name in cooperatively({*catalog.service_names(), *self.rows}):
+                await self._refresh_one(catalog, name)
+            self._processed_up_to = began
+
+    def _forget(self, name: ServiceName) -> None:
+        if self._digested_at.pop(name, None) is not None:
+            del self.rows[name]
+            self._last_change = self._reads.catalog.revision
+
+    async def _refresh_one(self, catalog: CatalogReader, name: ServiceName) -> None:
+        revision = catalog.service_revision(name)
+        if revision == self._digested_at.get(name):
+            return
+        if revision is None:
+            self._forget(name)
+            return
+
+        digest = await self._digest(catalog, name)
+        if self._reads.catalog.service(name) is None:
+            self._forget(name)  # The service was removed while its digest was being computed.
+            return
+
+        self._digested_at[name] = revision
+        if self.rows.get(name) != digest:
+            self.rows[name] = digest
+            self._last_change = max(self._last_change, revision)
+
+
+class ServiceTags(msgspec.Struct, frozen=True, gc=False):
+    spelled_name: str
+    """The name in Consul's dotted form, in the letter case of the service's oldest instance."""
+    tags: tuple[str, ...]
+    """The sorted tags of all instances."""
+
+
+async def tags_digest(catalog: CatalogReader, name: ServiceName) -> ServiceTags:
+    tags = set[str]()
+    oldest = list[Record]()  # At most one record, in the list that ``listed_name`` expects.
+    async for record in cooperatively(catalog.records(name)):
+        tags.update(listed_tags(record))
+        if not oldest or record.instance.incarnation < oldest[0].instance.incarnation:
+            oldest = [record]
+    return ServiceTags(listed_name(name, oldest), tuple(sorted(tags)))
+
+
+async def nodes_digest(catalog: CatalogReader, name: ServiceName) -> int:
+    """Return a hash of the node names and hosts of the service's instances.
+
+    The hosts are included because a node without a registered address uses its instance's host.
+    """
+    instances = (record.instance for record in catalog.records(name))
+    hashes = {
+        hash((node_of(instance), instance.host)) async for instance in cooperatively(instances)
+    }
+    return hash(frozenset(hashes))
 
 
 class ServiceTopics:

@@ -11,6 +11,17 @@ An instance reports its own status, for which ``PUT …/status`` can set an *ove
 A client's ``lastDirtyTimestamp`` ("dirty" below) is the time at which its instance last changed.
 
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
+
+Set, remove and preserve the override of a Eureka instance's status.
+
+An instance reports its own status when it registers. ``PUT …/status`` sets an *override* for that
+status, and ``DELETE …/status`` removes it. An override is stored in one of two ways:
+
+- If an operator sets OUT_OF_SERVICE or DOWN, the instance enters *maintenance*. The catalog retains
+  maintenance by itself, even when the instance restarts. It ends when the override is removed, or
+  is set to a status that does not disable the instance.
+- Any other override is stored with the instance's health (see ``statuses``). A registration
+  replaces the health, so it must copy the override with ``override_to_keep``.
 """
 
 import re
@@ -20,22 +31,21 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from waypost._compat.eureka.bodies import InstanceInfo, read_status
-from waypost._compat.eureka.catalog_view import CatalogView, Listing
-from waypost._compat.eureka.encoding import Form, compress, is_worth_compressing
+from waypost._compat.eureka.application_view import full_address, with_addresses
+from waypost._compat.eureka.bodies import InstanceInfo, Status, read_status
+from waypost._compat.eureka.catalog_view import NO_REGIONS, CatalogView, Listing, ViewSelector
+from waypost._compat.eureka.encoding import (
+    Form,
+    compress,
+    is_worth_compressing,
+    read_posted_instance,
+)
 from waypost._compat.eureka.instances import dirty_ms_of, instance_of, own_meta, ttl_ms_of
 from waypost._compat.eureka.names import id_of, service_of
-from waypost._compat.eureka.request_body import read_posted_instance
-from waypost._compat.eureka.status_overrides import (
-    LINEARIZABLE_READ,
-    override_to_keep,
-    remove_override,
-    set_override,
-)
-from waypost._compat.eureka.statuses import health_with_override
-from waypost._compat.eureka.view_selector import NO_REGIONS, ViewSelector
-from waypost._compat.eureka.vip_addresses import full_address, with_addresses
+from waypost._compat.eureka.statuses import health_of, health_with_override, override_of
 from waypost._protocol.native.commands import Deregister, OperatorValues, SetHealth
+from waypost._protocol.native.wire import Resolve
+from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
 from waypost._server.api.http_server.request import Request
@@ -48,7 +58,12 @@ from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.locks import KeyLocks
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import Instance, ServiceName
+from waypost.model import Instance, InstanceKey, Record, ServiceName
+
+LINEARIZABLE_READ: Final = Resolve("", consistency="linearizable")
+"""A lookup that makes ``make_fresh`` wait until this node has applied all committed writes."""
+_NO_OVERRIDE: Final = "UNKNOWN"
+"""The value with which Eureka says that an instance has no override."""
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
 _CAUSE_SELF_DISABLED: Final = "eureka_disabled"
@@ -59,6 +74,69 @@ _MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"applic
 _GZIPPED: Final = (b"content-encoding", b"gzip")
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
 """The pattern of each path parameter, which also matches an empty segment."""
+
+
+async def set_override(
+    features: Features,
+    reads: ReadView,
+    key: InstanceKey,
+    status: Status,
+    *,
+    client_address: str,
+    has_dirty_timestamp: bool,
+) -> None:
+    """Override an instance's status. An operator who disables the instance starts maintenance."""
+    require(SetHealth(*key, "passing"))  # This only checks the permission.
+    await reads.make_fresh(LINEARIZABLE_READ)
+    record = reads.catalog.find(*key)
+
+    # Guess whether the instance is changing its own status. Eureka's client libraries add their
+    # ``lastDirtyTimestamp`` when they do that.
+    is_from_own_host = record is not None and record.instance.host == client_address
+    looks_like_provider = has_dirty_timestamp or is_from_own_host
+
+    maintenance = features.overrides
+    disables = status in ("OUT_OF_SERVICE", "DOWN")
+    if disables and maintenance.is_from_operator(key, looks_like_provider=looks_like_provider):
+        await maintenance.begin_maintenance(
+            key, f"Eureka status {status}", is_down=status == "DOWN"
+        )
+        return
+
+    # As in Eureka, the request sets both the instance's status and its override.
+    health, why, cause = health_with_override(status=status, override=status)
+    await features.registry.set_health(*key, health, why, cause=cause)
+    if not disables:
+        await maintenance.end_maintenance(key)
+
+
+async def remove_override(
+    features: Features, reads: ReadView, key: InstanceKey, new_status: Status
+) -> None:
+    """Remove an instance's override, if it has one, and give the instance ``new_status``."""
+    health, why, cause = health_of(new_status)
+    require(SetHealth(*key, health, why))
+    await reads.make_fresh(LINEARIZABLE_READ)
+    record = reads.record(*key)
+
+    # The new status is usually UNKNOWN, which makes a Eureka client register again and report its
+    # real status. An instance without a ``lastDirtyTimestamp`` may have no such client and would
+    # stay UNKNOWN, so it keeps its health when maintenance ends.
+    keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
+    if override_of(record) != _NO_OVERRIDE and not keeps_health:
+        await features.registry.set_health(*key, health, why, cause=cause)
+    await features.overrides.end_maintenance(key)
+
+
+def override_to_keep(existing: Record | None, info: InstanceInfo) -> Status:
+    """Return the override for a registration: the current one, or else the one in the request."""
+    requested = info.overridden
+    # Maintenance is not copied, because the catalog applies it itself, and a copy in the
+    # registration would remain after the maintenance has ended.
+    if existing is None or is_maintenance(existing.cause):
+        return requested
+    current = override_of(existing)
+    return requested if current == _NO_OVERRIDE else current
 
 
 class EurekaApi(HttpApi[Route[Handler]]):

@@ -10,11 +10,18 @@ Eureka consumers call every instance that is ``UP``, so the status must express 
 
 The encoded instances are kept in the shared cache, ``registry.reads.encodings``. Changing one
 instance out of 10,000 only requires encoding that instance.
+
+Apply a default namespace to virtual IP (VIP) addresses.
+
+In Eureka, a VIP address is a name by which clients look up instances. It is usually the
+application's name, and an instance can have several, separated by commas. Like a service name, an
+address is stored with its namespace. The grants then apply to it, and a client in another namespace
+cannot mistake it for its own.
 """
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import msgspec
@@ -22,20 +29,65 @@ from msgspec.structs import replace
 
 from waypost._compat.eureka.bodies import SPARE_KEY, InstanceInfo, Status
 from waypost._compat.eureka.encoding import Form, encode_application, encode_instance
-from waypost._compat.eureka.instances import info_of_record
+from waypost._compat.eureka.instances import PREFIX, info_of_record
 from waypost._compat.eureka.statuses import override_of, status_of
-from waypost._compat.eureka.vip_addresses import short_address, with_addresses
 from waypost._protocol.routing.offers import Candidate, candidate_of
 from waypost._server.catalog.rows import Row, pack, unpack
-from waypost._server.registry.namespaces import is_listed, short_name
+from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
-from waypost.model import InstanceId, Record, Revision, Role, ServiceName
+from waypost.model import (
+    Instance,
+    InstanceId,
+    Record,
+    Revision,
+    Role,
+    ServiceName,
+    dotted_name,
+    written_name,
+)
+
+_KEYS: Final = (PREFIX + "vipAddress", PREFIX + "secureVipAddress")
 
 WINDOW_MS: Final = 180_000
 """The period covered by a delta, the response with the recent changes. It is Eureka's default."""
+
+
+def addresses_of(record: Record) -> list[str]:
+    addresses: list[str] = []
+    for key in _KEYS:
+        if text := record.instance.meta.get(key):
+            addresses += text.split(",")
+    return addresses
+
+
+def full_address(address: str, namespace: str) -> str:
+    """Return the form in which a client's address is stored."""
+    full = full_name(address, namespace)
+    return address if full == address else dotted_name(full)
+
+
+def short_address(address: str, namespace: str) -> str:
+    """Return a client's form of a stored address. This is the inverse of ``full_address``."""
+    name = written_name(address)
+    return short_name(name, namespace) if is_listed(name, namespace) else address
+
+
+def with_addresses(
+    instance: Instance, convert: Callable[[str, str], str], namespace: str
+) -> Instance:
+    """Return an instance whose addresses have been converted, if there is a namespace."""
+    if not namespace:
+        return instance
+
+    converted: dict[str, str] = {}
+    for key in _KEYS:
+        if key in instance.meta:
+            addresses = instance.meta[key].split(",")
+            converted[key] = ",".join(convert(address, namespace) for address in addresses)
+    return replace(instance, meta=instance.meta | converted)
 
 
 class ListedInstance(msgspec.Struct, frozen=True, array_like=True, gc=False):

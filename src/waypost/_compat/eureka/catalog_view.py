@@ -8,15 +8,37 @@ Both responses contain a *hash code*, which counts the instances in each status 
 applications. After applying a delta, a client computes its own hash code and fetches the full
 registry if the two differ. If the history is too short for a delta, the delta lists every instance
 as added, and the hash code makes the client detect any deletions.
+
+Select the instances of a delta, the Eureka response that lists the recent changes.
+
+A delta is built from the catalog's history. Two kinds of instances change their status without an
+entry in the history, and are added as modified:
+
+- The status of a suspect instance, which may have failed, depends on the other instances of its
+  service. It is reported whenever any instance of that service changes.
+- A traffic split can change the status of any instance. All instances of a service are reported
+  until its ``ApplicationView.list_all_until_ms``.
+
+Choose the ``CatalogView`` that answers a Eureka client's read request.
+
+A view depends on the client's permissions, on its namespace, and on the other sites that it asks
+for, which Eureka calls *regions*. Each view caches its responses, so clients should share views.
 """
 
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Final, Literal
 
-from waypost._compat.eureka.application_view import WINDOW_MS, ApplicationView, Renderer
-from waypost._compat.eureka.bodies import Status
-from waypost._compat.eureka.delta import DeltaEntry, all_as_added, recent_changes
+import msgspec
+
+from waypost._compat.eureka.application_view import (
+    WINDOW_MS,
+    ApplicationView,
+    Renderer,
+    addresses_of,
+    full_address,
+)
+from waypost._compat.eureka.bodies import Action, Status
 from waypost._compat.eureka.encoding import (
     Form,
     compress,
@@ -25,21 +47,72 @@ from waypost._compat.eureka.encoding import (
     with_action,
 )
 from waypost._compat.eureka.names import app_of
-from waypost._compat.eureka.vip_addresses import addresses_of, full_address
 from waypost._protocol.native.commands import Deregister
 from waypost._protocol.routing.offers import Offers
-from waypost._server.catalog.rows import unpack
-from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.catalog.access.grants import sees_one_namespace
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.rows import pack as pack_row
+from waypost._server.catalog.tables.services import key_of
+from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed
 from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.runtime.chunking import cooperatively
-from waypost.model import InstanceId, Record, ServiceName, written_name
+from waypost._server.runtime.chunking import cooperatively, list_cooperatively
+from waypost.model import Change, ChangeKind, InstanceId, Record, ServiceName, written_name
+
+_ACTIONS: Final[dict[ChangeKind, Action]] = {
+    "up": "ADDED",
+    "changed": "MODIFIED",
+    "down": "DELETED",
+}
 
 Listing = Literal["all", "delta"]
 WITHOUT_NAMESPACE: Final = "/"
 """The value that selects only the services that are in no namespace."""
+
+NO_REGIONS: Final = frozenset[str]()
+_VIEWS_MAX: Final = 1_024
+"""The number of views that a selector keeps. Each namespace that ever existed would leave one."""
+_ALL_SERVICES: Final = ""
+"""The name with which ``catalog.shows`` tests whether every service is visible."""
+
+
+class DeltaEntry(msgspec.Struct, frozen=True, gc=False):
+    service: ServiceName
+    instance_id: InstanceId
+    action: Action
+    last_row: Row | None = None
+    """The instance's last record, encoded. Only the entries from the history have one."""
+
+
+async def recent_changes(
+    history: Iterator[Change], views: dict[ServiceName, ApplicationView], now_ms: int
+) -> list[DeltaEntry]:
+    """Return one entry for each instance that has changed, or whose status may have changed."""
+    # Records are stored encoded, because freeing many decoded records at once blocks the loop.
+    latest: dict[tuple[ServiceName, InstanceId], DeltaEntry] = {}
+    async for change in cooperatively(history):
+        key = key_of(change.record)
+        latest[key] = DeltaEntry(*key, _ACTIONS[change.kind], pack_row(change.record))
+    entries = await list_cooperatively(latest.values())
+
+    changed_services = {service for service, _ in latest}
+    async for service, view in cooperatively(views.items()):
+        lists_all = now_ms < view.list_all_until_ms
+        if not lists_all and service not in changed_services:
+            continue
+        async for instance_id, instance in cooperatively(view.instances.items()):
+            if (lists_all or instance.is_suspect) and (service, instance_id) not in latest:
+                entries.append(DeltaEntry(service, instance_id, "MODIFIED"))
+    return entries
+
+
+def all_as_added(views: dict[ServiceName, ApplicationView]) -> Iterator[DeltaEntry]:
+    """Yield every instance as added. Use this if the history is too short for a delta."""
+    for service, view in views.items():
+        for instance_id in view.instances:
+            yield DeltaEntry(service, instance_id, "ADDED")
 
 
 class NodeCaches:
@@ -287,3 +360,54 @@ async def _services_with(indexes: list[InstanceIndex[str]], key: str) -> list[Se
 
 def _id_of(record: Record) -> list[InstanceId]:
     return [record.instance.id]
+
+
+class ViewSelector:
+    """The catalog views for the clients that have the same permissions.
+
+    A node has one selector that sees everything. The selector for an identity is created with that
+    one as ``unfiltered``, and shares its caches, so they do not grow with the number of identities.
+    """
+
+    def __init__(self, reads: ReadView, unfiltered: "ViewSelector | None" = None) -> None:
+        self._unfiltered = unfiltered
+        self._caches: NodeCaches = NodeCaches(reads) if unfiltered is None else unfiltered._caches
+        self._reads = reads.across_sites(NO_REGIONS)
+        default_view = CatalogView(self._reads, self._caches, NO_REGIONS, namespace="")
+        self._views = {(NO_REGIONS, ""): default_view}
+        """The views that have been used, by regions and namespace."""
+
+    def view(self, regions: frozenset[str], namespace: str) -> CatalogView:
+        view = self._views.get((regions, namespace))
+        if view is None:
+            if len(self._views) >= _VIEWS_MAX:
+                self._views.clear()
+            view = CatalogView(self._reads.across_sites(regions), self._caches, regions, namespace)
+            self._views[regions, namespace] = view
+        return view
+
+    def most_shared_view(self, regions: frozenset[str], namespace: str) -> CatalogView:
+        """Return the view from which to list all applications, preferring an unfiltered one.
+
+        An unfiltered view is safe if the client may see every service that the view lists. Its
+        responses are then shared with the clients of other identities.
+        """
+        if self._unfiltered is None:
+            return self.view(regions, namespace)
+
+        if self._reads.catalog.shows(_ALL_SERVICES):
+            return self._unfiltered.view(regions, namespace)
+
+        if _sees_exactly(namespace):
+            # The view lists only this namespace. An empty name would make it list all services.
+            return self._unfiltered.view(regions, namespace or WITHOUT_NAMESPACE)
+        return self.view(regions, namespace)
+
+
+def _sees_exactly(namespace: str) -> bool:
+    """Return True if the current client may see all services of a namespace, and no others."""
+    principal = PRINCIPAL.get()
+    if principal is None:
+        return False
+    grants = principal.identity.grants
+    return grants.namespace == namespace and sees_one_namespace(grants)

@@ -4,6 +4,8 @@ Version 1 responds with ``ok`` or plain JSON. Versions 2 and 3 wrap the same dat
 with a result code. Nacos calls an instance a *host*.
 
 Source: the "Open API" (1.x, 2.x) and "Client API" (3.x) documentation at nacos.io.
+
+Encode a JSON response that contains one long array, without copying the array in one step.
 """
 
 from collections.abc import Awaitable, Callable
@@ -14,8 +16,7 @@ import msgspec
 from waypost._compat.listings import without_additions
 from waypost._compat.nacos.admin_routes import AdminRoutes
 from waypost._compat.nacos.catalog_view import POLL_MS, CatalogView, page_of
-from waypost._compat.nacos.config_listeners import ConfigListeners
-from waypost._compat.nacos.config_routes import ConfigRoutes
+from waypost._compat.nacos.config_routes import ConfigListeners, ConfigRoutes
 from waypost._compat.nacos.host_finder import HostFinder
 from waypost._compat.nacos.host_list import HostList
 from waypost._compat.nacos.instances import host_of, id_of, meta_of, timeouts_ms
@@ -26,7 +27,6 @@ from waypost._compat.nacos.logins import (
     login_token,
     token_hash_of,
 )
-from waypost._compat.nacos.long_json import LongArray, encode_in_chunks
 from waypost._compat.nacos.parameters import NacosParameters, read_parameters
 from waypost._compat.nacos.payloads import Envelope, NoConfig, NotServed, message_of
 from waypost._compat.nacos.registrations import Registrations
@@ -44,7 +44,7 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.errors import (
     Invalid,
     Unauthenticated,
@@ -74,6 +74,26 @@ _STATUSES: Final[dict[type[WaypostError], int]] = {
 
 An unsupported path must not return 404, which Nacos clients read as "the data does not exist".
 """
+
+
+class LongArray:
+    """The encoded items of a JSON array that may be too long to copy in one step."""
+
+    def __init__(self, items: list[bytes]) -> None:
+        self.items = items
+
+
+async def encode_in_chunks(result: object) -> list[bytes]:
+    """Return the JSON of a result in chunks. The result may contain one ``LongArray``."""
+    items: list[bytes] = []
+
+    def leave_gap(array: LongArray) -> msgspec.Raw:
+        items.extend(array.items)
+        return msgspec.Raw(b"[\0]")  # JSON never contains this byte unescaped.
+
+    # Encode the result with a null byte in place of the array's items, and split it there.
+    start, gap, end = msgspec.json.encode(result, enc_hook=leave_gap).partition(b"\0")
+    return await json_array(items, start, end) if gap else [start]
 
 
 class NacosApi(HttpApi[_Route]):

@@ -9,9 +9,8 @@ from collections.abc import Callable
 from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
-from waypost._compat.nacos.cache_budget import CacheBudget
 from waypost._compat.nacos.host_finder import claimant_of
-from waypost._compat.nacos.host_list import HostList, HostsAcrossSites, split_site
+from waypost._compat.nacos.host_list import CacheBudget, HostList, HostsAcrossSites, split_site
 from waypost._compat.nacos.names import NacosName, name_of, read_name
 from waypost._compat.nacos.namespaces import namespace_for
 from waypost._protocol.native import wire

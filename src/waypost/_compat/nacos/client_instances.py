@@ -9,27 +9,178 @@ the *slow path*, where it waits for its turn in the connection's ``WriteQueue``.
 
 If another connection registers the same host, that connection takes over the record. This one then
 keeps the instance on ``Standby``, and registers it again if the record is removed or is suspect.
+
+Restore an instance when another connection replaces it and later deregisters it.
+
+Several connections can register the same address, for example workers that share a port, or the old
+and the new process during a restart. Nacos stores a separate instance for each connection. Waypost
+stores one record, which belongs to the most recent connection. The other connections remain on
+standby and register the instance again when that record is removed or becomes suspect.
+
+Apply one connection's registrations and deregistrations in the order they arrive.
+
+Most registrations are submitted to the replicated log immediately, which preserves their order.
+Such a write is called an *offer*. Any other write has to read the catalog first. It is queued until
+all earlier writes have been applied, and later writes are queued behind it.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from msgspec.structs import replace
+
 from waypost._compat.nacos import payloads
 from waypost._compat.nacos.connected_clients import NACOS, Client, ConnectedClients
 from waypost._compat.nacos.instances import Host, id_of, is_ephemeral
-from waypost._compat.nacos.names import NacosName
+from waypost._compat.nacos.names import NacosName, name_of
 from waypost._compat.nacos.payloads import InstanceRequest, Message
-from waypost._compat.nacos.standby import Standby
-from waypost._compat.nacos.write_queue import WriteQueue
-from waypost._protocol.native.commands import Attach, Deregister, Detach, encode_part
+from waypost._compat.nacos.registrations import BATCH_MAX
+from waypost._protocol.native.commands import Attach, Deregister, Detach, Register, encode_part
 from waypost._server.catalog.access.session_ids import session_of
+from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.principals import PROTOCOL, Principal, origin_of
 from waypost._server.registry.operations.writer import write_for
+from waypost._server.registry.reads.watcher import ChangeBatch
+from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.registry.writes.replica import OutcomeReceiver
 from waypost.errors import UnknownSession, WaypostError
-from waypost.model import GRACE_MS_DEFAULT, Attachment, Record, SessionId
+from waypost.model import GRACE_MS_DEFAULT, Attachment, InstanceId, Record, ServiceName, SessionId
+
+
+class Standby:
+    """Tracks the instances that a connection registered and another connection has replaced.
+
+    This class watches the services of those instances and calls ``on_change`` when an instance may
+    need to be registered again. The caller then gets the registration commands from ``take_due``.
+    """
+
+    is_slow = False
+    """Part of the watcher interface, like the ``send_*`` methods. This class has no buffer."""
+
+    def __init__(self, reads: ReadView, on_change: Callable[[], None]) -> None:
+        self._reads = reads
+        self._on_change = on_change
+        self._records: dict[InstanceId, Record] = {}
+        self._stop_watch: dict[ServiceName, Callable[[], None]] = {}
+        self._is_notification_pending = False
+        """Whether ``on_change`` has been called since the last ``take_due``."""
+
+    def add(self, record: Record) -> None:
+        if len(self._records) < BATCH_MAX:
+            self._records[record.instance.id] = record
+            self._changed()
+
+    def forget(self, instance_id: InstanceId) -> bool:
+        """Stop tracking an instance. Return True if the instance was being tracked."""
+        return self._records.pop(instance_id, None) is not None
+
+    def forget_service(self, name: NacosName, but: set[InstanceId]) -> None:
+        """Stop tracking the instances of a service, except for those in ``but``."""
+        for instance_id in self._records.keys() - but:
+            if name_of(self._records[instance_id].instance) == name:
+                self.forget(instance_id)
+
+    def close(self) -> None:
+        self._records.clear()
+        self._update_watches()
+
+    def take_due(self) -> list[Register]:
+        """Return registration commands for the tracked instances that no connection holds."""
+        self._is_notification_pending = False
+        due: list[Register] = []
+        for instance_id, own in list(self._records.items()):
+            current = self._reads.catalog.find(own.instance.service, instance_id)
+            if current is None or current.suspect:
+                instance = replace(own.instance, incarnation=0)
+                due.append(Register(instance, own.session, own.health, own.why, own.cause))
+                self.forget(instance_id)
+            elif current.session == own.session:
+                self.forget(instance_id)
+            elif _was_drained_by_others(own) and current.health != "draining":
+                # The instance is no longer draining in the catalog. Update the saved record, so
+                # that a later re-registration does not put the instance back into the draining
+                # state.
+                self._records[instance_id] = replace(own, health="passing", why="", cause="")
+
+        self._update_watches()
+        return due
+
+    def _update_watches(self) -> None:
+        services = {record.instance.service for record in self._records.values()}
+        for service in self._stop_watch.keys() - services:
+            stop = self._stop_watch.pop(service)
+            stop()
+        for service in services - self._stop_watch.keys():
+            self._stop_watch[service] = self._reads.listen(service, self)
+
+    def _changed(self) -> None:
+        if not self._is_notification_pending:
+            self._is_notification_pending = True
+            self._on_change()
+
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        self._changed()
+
+    def send_changes(self, batch: ChangeBatch) -> None:
+        if any(change.record.instance.id in self._records for change in batch.changes):
+            self._changed()
+
+    def send_bookmark(self, revision: int) -> None:
+        pass
+
+
+def _was_drained_by_others(record: Record) -> bool:
+    """Return True if an instance is draining although its own client has not disabled it."""
+    return record.health == "draining" and record.cause != "nacos_disabled"
+
+
+class WriteQueue:
+    """The unfinished writes of one connection.
+
+    ``ClientInstances.offer`` records an offer by incrementing ``offers`` and adding it to
+    ``offered_names`` and ``offered_by``. It does so inline, because it runs for every registration.
+    ``offer_completed`` reverses these three changes.
+    """
+
+    __slots__ = ("_all_completed", "offered_by", "offered_names", "offers", "waiting")
+
+    def __init__(self) -> None:
+        self.waiting: list[Callable[[], Awaitable[None]]] = []
+        """The queued writes. The first entry is the write that is currently running.
+
+        A list is used instead of a deque, because an empty deque would take 600 bytes per
+        connection.
+        """
+        self.offers = 0
+        """The number of writes that were submitted to the log and have not completed."""
+        self.offered_names: dict[int, NacosName] = {}
+        """The service of each of those writes, by the id of its call."""
+        self.offered_by: dict[int, Principal | None] = {}
+        """The principal of each of those writes, by the id of its call."""
+        self._all_completed: asyncio.Event | None = None
+
+    async def run(self) -> None:
+        """Run the queued writes until none remain. Each write handles its own errors."""
+        while self.waiting:
+            await self.waiting[0]()
+            del self.waiting[0]
+
+    def offer_completed(self, call: int) -> Principal | None:
+        """Forget a submitted write that has completed or failed, and return its principal."""
+        self.offered_names.pop(call, None)
+        self.offers -= 1
+        if self._all_completed is not None and not self.offers:
+            self._all_completed.set()
+            self._all_completed = None
+        return self.offered_by.pop(call, None)
+
+    async def wait_for_offers(self) -> None:
+        if self.offers:
+            self._all_completed = asyncio.Event()
+            await self._all_completed.wait()
 
 
 class ClientInstances:

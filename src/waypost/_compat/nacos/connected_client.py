@@ -17,10 +17,10 @@ from waypost._compat.nacos import configs, payloads
 from waypost._compat.nacos.catalog_view import page_of
 from waypost._compat.nacos.client_instances import ClientInstances
 from waypost._compat.nacos.connected_clients import NACOS, ConnectedClients
-from waypost._compat.nacos.connection_logins import ConnectionLogins
 from waypost._compat.nacos.grpc_connection import CALLS_MAX, GrpcConnection
 from waypost._compat.nacos.host_list import HostList
 from waypost._compat.nacos.instances import LEASE_MS
+from waypost._compat.nacos.logins import ConnectionLogins
 from waypost._compat.nacos.payloads import InstanceRequest, Message, success
 from waypost._compat.nacos.subscriptions import ConfigSubscription, ServiceSubscription, Subscriber
 from waypost._protocol.access.credentials import ANYONE

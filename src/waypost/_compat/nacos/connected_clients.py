@@ -5,10 +5,10 @@ from collections.abc import Coroutine
 from typing import Final, Protocol
 
 from waypost._compat.nacos.catalog_view import CatalogView
+from waypost._compat.nacos.grpc_connection import Stages
 from waypost._compat.nacos.host_finder import HostFinder
 from waypost._compat.nacos.metrics import CONNECTIONS
 from waypost._compat.nacos.registrations import Registrations
-from waypost._compat.nacos.stages import Stages
 from waypost._compat.nacos.subscriptions import Pusher
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import ClientInfo

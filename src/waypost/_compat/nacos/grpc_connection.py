@@ -10,22 +10,38 @@ If a client does not read its responses, its further requests are buffered, up t
 of being processed.
 
 Source: ``doc/PROTOCOL-HTTP2.md`` in the gRPC repository.
+
+Process the data of all Nacos gRPC connections in batches, one stage at a time.
+
+The stages are parsing, handling and sending. Running one stage for many connections in a row keeps
+that stage's code in the CPU cache, whereas a system call after every request would evict the code.
+Under load, batching saves about a third of the CPU time.
 """
 
 import asyncio
 import logging
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
-from typing import Final, cast
+from functools import partial
+from typing import Final, Protocol, cast
 
 import ngh2
 
-from waypost._compat.nacos.stages import CHUNK_BYTES, Stages
 from waypost._net.http.grpc import PREFIX_BYTES, with_prefix
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
+from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import ProtocolViolation, WaypostError
+
+_BATCH_SIZE: Final = 64
+"""The number of socket reads to process before the responses are sent.
+
+With a larger batch, the first request in the batch would wait longer for its response.
+"""
+CHUNK_BYTES: Final = 16 << 10
+"""The number of bytes to parse in one step. They hold about a hundred small requests."""
 
 log = logging.getLogger("waypost.api.nacos")
 
@@ -48,6 +64,82 @@ _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
 _UNIMPLEMENTED: Final = (*_HEADERS, (b"grpc-status", b"12"))
 _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
+
+
+class Connection(Protocol):
+    """The stages of one connection. They never raise: an error closes only that connection."""
+
+    def parse(self, data: bytes) -> None:
+        """Turn received bytes into HTTP/2 events."""
+
+    def handle_events(self) -> None:
+        """Handle the events that have been parsed."""
+
+    def serialize(self) -> bytes: ...
+
+    def write(self, data: bytes) -> None:
+        """Write bytes to the socket."""
+
+
+class Stages:
+    """Queues the connections' input and output, and runs the stages.
+
+    Input is queued by *account*, which stands for the client's identity or address. The scheduler
+    lets the accounts take turns, so that one client cannot delay the others.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._scheduler = scheduler()
+        self._received: dict[str, deque[tuple[Connection, bytes]]] = {}
+        """The chunks that wait to be parsed, by account."""
+        self._sending: dict[Connection, None] = {}
+        """The connections that may have output. The dict serves as an ordered set."""
+
+    def receive(self, connection: Connection, account: str, data: bytes) -> None:
+        """Queue a chunk of at most ``CHUNK_BYTES`` to be parsed and handled."""
+        if account not in self._received:
+            self._received[account] = deque()
+            self._defer(account)
+        self._received[account].append((connection, data))
+
+    def _defer(self, account: str) -> None:
+        self._scheduler.defer(partial(self._handle_some, account), Priority.URGENT, account)
+
+    def send(self, connection: Connection) -> None:
+        """Make sure that a connection's pending output is sent soon."""
+        if not self._sending:
+            self._loop.call_soon(self._send_all)
+        self._sending[connection] = None
+
+    def _handle_some(self, account: str) -> None:
+        """Process an account's chunks in batches, until none remain or the time slice is over."""
+        received = self._received[account]
+        while received:
+            batch = list[tuple[Connection, bytes]]()
+            size = 0
+            while received and len(batch) < _BATCH_SIZE and size < CHUNK_BYTES:
+                connection, data = received.popleft()
+                batch.append((connection, data))
+                size += len(data)
+
+            for connection, data in batch:
+                connection.parse(data)
+            for connection, _ in batch:
+                connection.handle_events()
+            self._send_all()
+
+            if received and not self._scheduler.has_time():
+                self._defer(account)
+                return
+        del self._received[account]
+
+    def _send_all(self) -> None:
+        sending = self._sending
+        self._sending = {}
+        outputs = [(connection, connection.serialize()) for connection in sending]
+        for connection, data in outputs:
+            connection.write(data)
 
 
 class GrpcConnection(asyncio.Protocol, ABC):

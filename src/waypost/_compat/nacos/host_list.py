@@ -3,16 +3,18 @@
 Clients always receive the complete host list of a service, either in the response to a query or in
 a *push*, which the server sends to subscribers after a change. The list is encoded once for all
 clients, and after a change only the affected hosts are encoded again.
+
+Limit the memory that the cached host lists of Nacos services use.
 """
 
 import asyncio
 import itertools
+from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
-from waypost._compat.nacos.cache_budget import CacheBudget
 from waypost._compat.nacos.host_snapshot import (
     HostSnapshot,
     ServiceRows,
@@ -26,6 +28,18 @@ from waypost._server.registry.reads.offers import offers_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices, is_large
 from waypost.model import AT_SITE, Record, Revision, ServiceName
+
+CACHE_BYTES_MAX: Final = 48 << 20
+"""The maximum total memory for cached host lists.
+
+Without a limit, a client could exhaust the memory by requesting one service under many different
+spellings of its name.
+"""
+SWEEP_MS: Final = 60_000
+"""How often the cached host lists of services without instances are dropped.
+
+A sweep visits every cached list, so it should not run on every tick.
+"""
 
 _GRPC_POLL_MS: Final = 10_000
 """The interval at which gRPC clients are asked to poll for changes.
@@ -46,6 +60,43 @@ _LIST_BYTES = 4_096
 """The estimated memory overhead of a host list's Python objects, in bytes."""
 push_ids: Final = map(str, itertools.count(1))
 """The source of the request ids with which clients acknowledge pushes."""
+
+
+class CachedList(Protocol):
+    """A host list, which can rebuild its cached encodings at any time."""
+
+    @property
+    def is_gone(self) -> bool: ...
+
+    def clear(self) -> None: ...
+
+
+class CacheBudget:
+    def __init__(self) -> None:
+        self._sizes: OrderedDict[CachedList, int] = OrderedDict()
+        self._total = 0
+        self._swept_ms = 0
+
+    def sweep(self, now_ms: int) -> None:
+        """Drop the lists of services without instances, at most once in ``SWEEP_MS``."""
+        if abs(now_ms - self._swept_ms) >= SWEEP_MS:
+            self._swept_ms = now_ms
+            gone = [hosts for hosts in self._sizes if hosts.is_gone]
+            for hosts in gone:
+                self._total -= self._sizes.pop(hosts)
+
+    def record_size(self, hosts: CachedList, size: int) -> None:
+        """Record the new size of a host list, in bytes.
+
+        If the total exceeds ``CACHE_BYTES_MAX``, clear other lists, starting with the least
+        recently updated.
+        """
+        self._total += size - self._sizes.pop(hosts, 0)
+        while self._sizes and self._total > CACHE_BYTES_MAX:
+            oldest, freed = self._sizes.popitem(last=False)
+            oldest.clear()
+            self._total -= freed
+        self._sizes[hosts] = size
 
 
 class _CachedResponse(msgspec.Struct, frozen=True, gc=False):

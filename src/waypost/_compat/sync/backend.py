@@ -12,9 +12,8 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from waypost._compat.sync.entries import UNREADABLE, BackendEntry, Entries, Services
+from waypost._compat.sync.entries import UNREADABLE, BackendEntry, Entries, Services, SyncStep
 from waypost._compat.sync.location import Location
-from waypost._compat.sync.steps import SyncStep
 from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName
 

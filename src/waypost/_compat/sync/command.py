@@ -18,8 +18,8 @@ from waypost._os.terminal import is_writable
 
 if TYPE_CHECKING:
     from waypost._compat.sync.backend import Backend
+    from waypost._compat.sync.entries import SyncStep
     from waypost._compat.sync.loop import Sync
-    from waypost._compat.sync.steps import SyncStep
 
 HOLD: Final = "5m"
 """The default value of ``--hold``.

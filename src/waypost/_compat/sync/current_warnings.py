@@ -6,7 +6,7 @@ from itertools import islice
 from typing import Final, Literal
 
 from waypost._compat.sync.backend import Backend
-from waypost._compat.sync.steps import SyncStep
+from waypost._compat.sync.entries import SyncStep
 from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.sync")

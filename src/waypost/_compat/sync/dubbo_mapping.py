@@ -11,8 +11,7 @@ from typing import Final
 
 from waypost._compat.nacos.names import PUBLIC, name_of
 from waypost._compat.sync.backend import Backend
-from waypost._compat.sync.entries import BackendEntry
-from waypost._compat.sync.steps import SyncStep
+from waypost._compat.sync.entries import BackendEntry, SyncStep
 
 log = logging.getLogger("waypost.sync")
 

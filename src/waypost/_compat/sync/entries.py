@@ -3,12 +3,14 @@
 An instance that a sync has written is called a *copy*. Its metadata contains a marker that lists
 the registries it has passed through, like the AS path in BGP (RFC 4271, section 9.1.2). An instance
 is never synced to a registry that is already in this list, so syncs cannot form a loop.
+
+Define the steps that the reconciler plans and that the backends carry out.
 """
 
 import hashlib
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -172,3 +174,25 @@ def split_address(address: str) -> tuple[str, int]:
     # could be a secret.
     except ValueError:
         raise Invalid("The address is not in host:port format.") from None
+
+
+class SyncStep(msgspec.Struct, frozen=True, gc=False):
+    """A difference between the source and target registries, and the action that resolves it."""
+
+    action: Literal["add", "update", "remove", "hold", "skip"]
+    """``add``, ``update`` and ``remove`` are writes. The other two actions only report a
+    difference: ``hold`` is a removal that is delayed, and ``skip`` is a write that is not possible.
+    """
+    entry: BackendEntry
+    """The entry that the target registry currently stores, or will store after the write."""
+    why: str
+    copy: BackendEntry | None = None
+    """The entry to write to the target registry. Only ``add`` and ``update`` steps have one."""
+
+    @property
+    def is_put(self) -> bool:
+        return self.copy is not None
+
+    def __str__(self) -> str:
+        instance = self.entry.instance
+        return f"{self.action} {instance.service} at {address_of(instance)}: {self.why}"

@@ -18,8 +18,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._compat.sync.entries import BackendEntry, Entries, address_of
-from waypost._compat.sync.steps import SyncStep
+from waypost._compat.sync.entries import BackendEntry, Entries, SyncStep, address_of
 
 RETRY_S: Final = 10.0
 """The delay before retrying a rejected write.

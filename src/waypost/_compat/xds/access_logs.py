@@ -21,22 +21,31 @@ Four cases need more than one entry:
 *cause* of an entry is the failure that Envoy itself has noticed, such as a reset, or "" if none.
 
 See Envoy's ``als.proto`` and ``accesslog.proto``.
+
+Find out which of the attempts that Envoy has abandoned were timeouts.
+
+An *attempt* is one try of a call at one instance. It is *abandoned* if Envoy stopped waiting for
+it, either because the call timed out or because the caller left. The attempt's entry in the access
+log does not say which. Only the call's entry reports a timeout, so the two kinds of entry are
+collected for the period of a report, and are then matched by their instance.
+
+Interpret the fields of one entry in Envoy's access log.
+
+``common`` and ``response`` are the entry's ``AccessLogCommon`` and ``HTTPResponseProperties``
+messages (see Envoy's ``accesslog.proto``). Two strings describe the outcome of a request, and both
+are "" for a success:
+
+- The *cause* is the reason that Envoy's response flags give for an abnormal end, such as a timeout.
+- The *status* is the error in the response's HTTP or gRPC status.
 """
 
+from collections import Counter
 from collections.abc import Generator, Iterator
 from time import monotonic
 from typing import Any, Final, TypeVar
 
-from waypost._compat.xds.abandoned_attempts import AbandonedAttempts
-from waypost._compat.xds.access_log_entries import (
-    NO_INSTANCE,
-    REFUSED,
-    cause_of,
-    is_old_stream,
-    latency_bucket_of,
-    nanoseconds_of,
-    status_of,
-)
+import grpc
+
 from waypost._compat.xds.names import ROUTE_PREFIX
 from waypost._compat.xds.report_reader import (
     CHARS_PER_ENTRY,
@@ -46,15 +55,50 @@ from waypost._compat.xds.report_reader import (
 )
 from waypost._compat.xds.schema import parse
 from waypost._net.host_port import join_host_port
-from waypost._protocol.reports.attempt_keys import FAILED, OVERDUE, Target
+from waypost._protocol.reports.attempt_keys import FAILED, OVERDUE, RETRACTED, Target, bucket_for
 from waypost._protocol.reports.statuses import (
     CANCELED,
+    CONNECT,
     FAILURES,
     RESET,
     TIMEOUT,
+    UNKNOWN,
+    status_of_http,
 )
+from waypost._protocol.reports.tally import Tally, is_early
 from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
 from waypost._server.runtime.chunking import Steps
+
+_Attempt = tuple[Target, str, int]
+"""The instance, the status and the latency bucket of an abandoned attempt."""
+_ALREADY_COUNTED = RETRACTED
+"""The marker that replaces the bucket of an attempt that has already counted as a success."""
+
+NO_INSTANCE = "no_instance"
+REFUSED = "refused"
+"""The causes of a call that Envoy has failed without an attempt."""
+_CAUSES: Final = {
+    "no_healthy_upstream": NO_INSTANCE,
+    "no_cluster_found": NO_INSTANCE,
+    "upstream_overflow": REFUSED,
+    "upstream_connection_failure": CONNECT,
+    "upstream_request_timeout": TIMEOUT,
+    "stream_idle_timeout": TIMEOUT,
+    "upstream_max_stream_duration_reached": TIMEOUT,
+    "duration_timeout": TIMEOUT,
+    "upstream_remote_reset": RESET,
+    "upstream_connection_termination": RESET,
+    "upstream_protocol_error": RESET,
+    "local_reset": RESET,
+    "downstream_connection_termination": CANCELED,
+    "downstream_remote_reset": CANCELED,
+    "downstream_protocol_error": CANCELED,
+}
+"""The cause that each response flag stands for. The first flag that is set applies."""
+_GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.StatusCode} | {b"0": ""}
+"""The status for each value of the ``grpc-status`` header. 0 is OK, whose status is empty."""
+_HEADERS_MAX: Final = 16
+"""How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one."""
 
 _DOWNSTREAM_END = 6
 _UPSTREAM_PERIODIC = 8
@@ -72,6 +116,100 @@ _BUFFERED_MS: Final = 2_000
 """The age that an entry can have on arrival. By default, Envoy sends its buffer every second."""
 
 _T = TypeVar("_T")
+
+
+class AbandonedAttempts:
+    """The abandoned attempts and the timed-out calls since the last report."""
+
+    def __init__(self) -> None:
+        self._attempts = Counter[_Attempt]()
+        self._timeouts = Counter[Target]()
+
+    @property
+    def size(self) -> int:
+        return len(self._attempts) + len(self._timeouts)
+
+    def add(self, target: Target, status: str, bucket: int) -> None:
+        """Record an attempt that counts with this status and bucket unless it has timed out."""
+        self._attempts[target, status, bucket] += 1
+
+    def add_counted(self, target: Target, status: str) -> None:
+        """Record an attempt that has counted as a success, and stays one unless it timed out."""
+        self._attempts[target, status, _ALREADY_COUNTED] += 1
+
+    def add_timeout(self, target: Target) -> None:
+        self._timeouts[target] += 1
+
+    def move_to(self, tally: Tally) -> None:
+        """Count the attempts in ``tally``, and forget them.
+
+        Each timeout turns one abandoned attempt at the same instance into a failure. The attempts
+        without any response are the most likely to have timed out, so they are matched first.
+        """
+        for attempt in sorted(self._attempts, key=_has_response):
+            target, status, bucket = attempt
+            count = self._attempts[attempt]
+            timed_out = min(count, self._timeouts[target])
+            self._timeouts[target] -= timed_out
+
+            if bucket == _ALREADY_COUNTED:
+                if timed_out:
+                    tally.revise(target, TIMEOUT, timed_out)  # Replace successes with failures.
+                continue
+
+            if timed_out:
+                tally.attempts[*target, TIMEOUT, FAILED] += timed_out
+            if count > timed_out:
+                tally.attempts[*target, status, bucket] += count - timed_out
+
+        self._attempts.clear()
+        self._timeouts.clear()
+
+
+def _has_response(attempt: _Attempt) -> bool:
+    _, status, _ = attempt
+    return status != CANCELED
+
+
+def cause_of(common: Any) -> str:
+    """Return the cause that an entry's response flags name, or "" if they name none."""
+    if not common.HasField("response_flags"):
+        return ""
+    flags = common.response_flags
+    for flag, cause in _CAUSES.items():
+        if getattr(flags, flag):
+            return cause
+    return ""
+
+
+def is_old_stream(common: Any, response: Any) -> bool:
+    """Return True if a response began successfully and has lasted for at least ``STREAM_S``."""
+    return 0 < response.response_code.value < 400 and not is_early(nanoseconds_of(common.duration))
+
+
+def latency_bucket_of(status: str, common: Any) -> int:
+    # As in the Python client, the latency ends with the headers.
+    latency_ns = nanoseconds_of(common.time_to_first_upstream_rx_byte)
+    return bucket_for(status, latency_ns if latency_ns > 0 else None)
+
+
+def status_of(response: Any) -> str:
+    """Return the status of a response, which is ``CANCELED`` if there was none."""
+    code = response.response_code.value
+    if code != 200:
+        return status_of_http(code) if code else CANCELED
+
+    # A gRPC response without a body has its status in the headers.
+    for headers in (response.response_trailers, response.response_headers):
+        for header in headers[:_HEADERS_MAX]:
+            if header.key == b"grpc-status":
+                return _GRPC_STATUSES.get(header.value, UNKNOWN)
+    return ""
+
+
+def nanoseconds_of(duration: Any) -> int:
+    nanoseconds: int = duration.seconds * 10**9 + duration.nanos
+    return nanoseconds
 
 
 class AccessLogs(ReportReader):

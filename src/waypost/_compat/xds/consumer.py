@@ -7,14 +7,15 @@ know its consumers for three purposes:
 - The drain of an instance waits for a *receipt* from each consumer, which confirms that the
   consumer has accepted the new endpoints.
 - The access log records the requests that were denied.
+
+What the xDS server knows about a client once it has authenticated the client's stream.
 """
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from waypost._compat.xds.receipts import Receipt
 from waypost._compat.xds.stream import XdsStream
-from waypost._compat.xds.subscription import Subscription
+from waypost._compat.xds.subscription import Receipt, Subscription
 from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.needs import RESOLVE
@@ -28,6 +29,17 @@ _PROXY_SERVICES: Final = 64
 
 The dependency graph omits proxies, because it would have to connect them to every service.
 """
+
+
+class AdmittedClient(NamedTuple):
+    principal: Principal | None
+    """The client's identity and grants, or None if the stream has unrestricted access."""
+    info: ClientInfo
+    """The client's address, and the account that the stream's memory and CPU time count toward."""
+    check_access: Callable[[], None]
+    """A function that raises an error once the stream must end. The stream calls it regularly."""
+    namespace: str
+    """The namespace of the names that specify none, unless the client selects another."""
 
 
 class XdsConsumer:

@@ -22,9 +22,16 @@ See "Incremental xDS" in the xDS protocol specification.
 
 import msgspec
 
-from waypost._compat.xds.name_limits import validate_name
-from waypost._compat.xds.resources import FULL_STATE_KINDS, IN_ORDER, Kind, Resource
-from waypost._compat.xds.responses import RESPONSE_BYTES_MAX, Nack, Response
+from waypost._compat.xds.limits import validate_name
+from waypost._compat.xds.resources import (
+    FULL_STATE_KINDS,
+    IN_ORDER,
+    RESPONSE_BYTES_MAX,
+    Kind,
+    Nack,
+    Resource,
+    Response,
+)
 from waypost._compat.xds.stream import XdsStream
 from waypost._compat.xds.subscription import WILDCARD, Subscription
 

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import accumulate, islice
 from typing import Final
 
-from waypost._compat.xds.name_limits import size_of
+from waypost._compat.xds.limits import size_of
 
 NAMES_AT_ONCE: Final = 128
 """The number of resources to look up in one step. Encoding this many takes up to 10 ms."""

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from waypost._compat.xds.delta import DeltaRequest
 from waypost._compat.xds.dirty_names import NAMES_AT_ONCE
-from waypost._compat.xds.name_limits import validate_count
+from waypost._compat.xds.limits import validate_count
 from waypost._compat.xds.nodes import NAMESPACE_PREFIX
-from waypost._compat.xds.responses import Response
+from waypost._compat.xds.resources import Response
 from waypost._compat.xds.schema import encode, parse
 from waypost._compat.xds.sotw import SotwRequest
 from waypost.errors import shortened

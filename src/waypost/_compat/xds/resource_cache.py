@@ -14,14 +14,24 @@ are for a client in the namespace ``team-a``.
 - ``service`` is the service that ``full_name`` refers to in the catalog.
 - ``referred_as`` is the name by which the resource refers to the service's other resources, such as
   ``orders``.
+
+Cache the *assignments* of each service, which are its endpoints as encoded for xDS.
+
+Adapt the shared xDS resources to one client.
+
+The client may omit its default namespace from resource names, so this module converts between its
+short names and the full ones. It also removes outlier detection, which ejects failing endpoints,
+for the gRPC libraries in which that feature is not known to be safe.
 """
 
+import asyncio
+import logging
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._compat.xds.assignment_cache import AssignmentCache
+from waypost._compat.xds.endpoints import numeric
 from waypost._compat.xds.names import (
     GRPC,
     HTTP2,
@@ -40,13 +50,21 @@ from waypost._compat.xds.resources import (
     Assignments,
     Kind,
     Resource,
+    assignments_of,
     encode_resource,
 )
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.runtime.chunking import is_large
-from waypost.model import ServiceName
+from waypost._server.runtime.chunking import at_once, in_slices, is_large
+from waypost.model import Revision, ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
+
+log = logging.getLogger("waypost.api.xds")
+_WARNED_MAX: Final = 1_000
+"""The maximum number of services for which ``_warn_unreachable`` logs a warning.
+
+The limit bounds both the log output and the memory used to track the warnings.
+"""
 
 _NAMES_PER_SERVICE_MAX: Final = 48
 """The maximum number of cached resources per service.
@@ -54,6 +72,105 @@ _NAMES_PER_SERVICE_MAX: Final = 48
 A client can append any port to a service name, so one service can have a very large number of
 resource names.
 """
+
+_EJECTING_LIBRARIES: Final = ("gRPC C-core", "gRPC Go", "gRPC Node")
+"""The user agents of the gRPC libraries that get outlier detection.
+
+With outlier detection, grpc-java 1.85 can lose a call that starts while an endpoint is removed, and
+the call then outlasts its deadline. The list names the safe libraries rather than the unsafe ones.
+An agent requests resources under its own name and may serve them to any library, so an unknown
+user agent must get no outlier detection.
+"""
+
+
+class _Prepared(NamedTuple):
+    """The assignments of a large service, and the service's revision when they were encoded."""
+
+    revision: Revision | None
+    assignments: Assignments
+
+
+class AssignmentCache:
+    """The assignments of a node's services, which several resources of a service share.
+
+    The assignments of a small service are encoded on demand, and are dropped when it changes.
+
+    Those of a large service take too long to encode in one step, so ``prepare_large`` encodes them
+    in time slices. They remain in use after a change, until ``prepare_large`` replaces them, or the
+    service becomes small or disappears.
+    """
+
+    def __init__(self, catalog: Callable[[], CatalogReader]) -> None:
+        self._catalog = catalog
+        self._small: dict[ServiceName, Assignments] = {}
+        self._large: dict[ServiceName, _Prepared] = {}
+        self._warned: set[ServiceName] = set()
+        self._preparing = asyncio.Lock()
+
+    async def prepare_large(self, service: ServiceName) -> None:
+        """Encode a large service's assignments in time slices, unless they are recent."""
+        before = self._large.get(service)
+        async with self._preparing:
+            catalog = self._catalog()
+            is_up_to_date = before is not None and not self.is_outdated(service)
+            if is_up_to_date:
+                return
+            # If another stream has prepared the service while this one waited for the lock, that
+            # result is recent enough.
+            if self._large.get(service) is not before:
+                return
+
+            revision = catalog.service_revision(service)
+            rule = catalog.routing(service)
+            calls = catalog.call_settings(service)
+            assignments = await in_slices(assignments_of(catalog.records(service), rule, calls))
+            self._large[service] = _Prepared(revision, assignments)
+
+    def is_outdated(self, service: ServiceName) -> bool:
+        """Return True if a large service has changed since it was prepared."""
+        prepared = self._large.get(service)
+        if prepared is None:
+            return False
+        return prepared.revision != self._catalog().service_revision(service)
+
+    def find(self, service: ServiceName) -> Assignments:
+        """Return the assignments of a known service, and encode them now if none are cached."""
+        catalog = self._catalog()
+        if service in self._large and is_large(catalog.rows(service)):
+            return self._large[service].assignments
+
+        self.discard_large(service)  # The service may have become small.
+        if service not in self._small:
+            records = (catalog.service(service) or {}).values()
+            self._warn_unreachable(service, [record.instance.host for record in records])
+            rule = catalog.routing(service)
+            calls = catalog.call_settings(service)
+            self._small[service] = at_once(assignments_of(records, rule, calls))
+        return self._small[service]
+
+    def forget(self, service: ServiceName) -> None:
+        """Drop the assignments of a changed service, unless it is large and still exists."""
+        self._small.pop(service, None)
+        if service in self._large and self._catalog().service(service) is None:
+            self.discard_large(service)
+
+    def discard_large(self, service: ServiceName) -> None:
+        self._large.pop(service, None)
+
+    def clear(self) -> None:
+        self._small.clear()
+        self._large.clear()
+
+    def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
+        """Log a warning, once per service, if an instance's host is not an IP address."""
+        host_names = [host for host in hosts if not numeric(host)]
+        if host_names and service not in self._warned and len(self._warned) < _WARNED_MAX:
+            self._warned.add(service)
+            log.warning(
+                "Service %s has %d of %d instances registered with a host name, such as %r. xDS "
+"omits them because it only supports IP addresses. Register them by IP address.",
+                service, len(host_names), len(hosts), host_names[0],
+            )  # fmt: skip
 
 
 class _CacheKey(NamedTuple):
@@ -248,3 +365,35 @@ class FilteredResources:
 
     def names(self) -> Iterable[str]:
         return map(name_of, self._catalog().service_names())
+
+
+class ClientView:
+    def __init__(self, finder: ResourceCache | FilteredResources, namespace: str) -> None:
+        self.namespace = namespace
+        """The client's default namespace, which its first request may replace."""
+        self._finder = finder
+        self.client = ""
+        """The client's id and user agent, from its first request."""
+
+    def awaits_site(self, name: str) -> bool:
+        return self._finder.awaits_site(full_resource(name, self.namespace))
+
+    def lists(self, name: str) -> bool:
+        full = full_resource(name, self.namespace)
+        return short_resource(full, self.namespace) == name and self._finder.lists(full)
+
+    def names(self) -> Iterable[str]:
+        return (short_resource(name, self.namespace) for name in self._finder.names())
+
+    def further_clusters(self, service: ServiceName) -> list[str]:
+        names = self._finder.further_clusters(service)
+        return [short_resource(name, self.namespace) for name in names]
+
+    def find(self, kind: Kind, name: str) -> Resource | None:
+        """Return the resource with this name, or None if the name is invalid."""
+        is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
+        if is_grpc_cluster and not any(library in self.client for library in _EJECTING_LIBRARIES):
+            calls = self._finder.call_settings(service_of(full_resource(name, self.namespace)))
+            # Encode the cluster as if the service had no instances, which omits outlier detection.
+            return encode_resource(kind, name, service_of(name), Assignments(calls=calls))
+        return self._finder.find(kind, name, self.namespace)

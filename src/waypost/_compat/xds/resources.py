@@ -13,6 +13,10 @@ filter and skips a locality without a weight.
 
 See gRFC A27, A28 and A42, Envoy's v3 API, and "Eventual consistency considerations" in the xDS
 protocol specification.
+
+A discovery response, and a client's rejection of one.
+
+The client answers each response with an ACK, which accepts it, or a NACK, which rejects it.
 """
 
 import hashlib
@@ -25,7 +29,7 @@ from msgspec.structs import replace
 from waypost._compat.xds import policy
 from waypost._compat.xds.endpoints import Locality, XdsEndpoint, localities_of
 from waypost._compat.xds.names import GRPC, HTTP1, ROUTE_PREFIX, name_of, variant_of
-from waypost._compat.xds.route_policy import envoy_routes, grpc_hash_policy, grpc_routes
+from waypost._compat.xds.policy import envoy_routes, grpc_hash_policy, grpc_routes
 from waypost._compat.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
 from waypost._net.name_caches import name_cache
 from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
@@ -67,6 +71,14 @@ _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
 """Tells the client to request a resource on the same aggregated discovery (ADS) stream."""
 _SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
 """Tells the client to use the xDS server that it is connected to."""
+
+RESPONSE_BYTES_MAX: Final = 65_536
+"""The size above which a response is split, if the protocol variant allows splitting.
+
+The value is far below gRPC's default message size limit of 4 MB.
+"""
+
+
 # The field is called "self", which the constructors of pure-Python protobuf reject as a keyword.
 _SAME_SERVER.self.SetInParent()
 
@@ -257,3 +269,20 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
 
 
 _BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
+
+
+class Response(msgspec.Struct, frozen=True, gc=False):
+    kind: Kind
+    nonce: str
+    """The id of the response, which the client repeats in its ACK or NACK."""
+    resources: list[Resource]
+    removed: list[str] = []
+
+
+class Nack(msgspec.Struct, frozen=True, gc=False):
+    """A client's rejection of a response. The client keeps its previous resources."""
+
+    kind: Kind
+    names: list[str]
+    """The names of all resources in the rejected response, some of which may be valid."""
+    why: str

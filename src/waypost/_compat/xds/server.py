@@ -5,10 +5,15 @@ streams to report its calls (see ``report_streams``).
 
 A stream arrives in one of three ways: directly on the plaintext port, through the ``Front`` that
 terminates TLS and relays to an inner gRPC server, or as a ``TunneledCall`` from an agent.
+
+Authenticate clients that use a certificate instead of a token, such as gRPC xDS clients.
+
+A certificate issued by the registry represents a token. Its subject is the token's hash.
 """
 
 import asyncio
 import contextlib
+import ssl
 from collections.abc import Callable, Generator
 from functools import partial
 from typing import Final, NamedTuple, cast
@@ -16,11 +21,10 @@ from urllib.parse import unquote
 
 import grpc
 import grpc.aio
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._compat.xds.admitted_client import AdmittedClient
-from waypost._compat.xds.client_certificates import ClientCertificates
-from waypost._compat.xds.client_view import ClientView
-from waypost._compat.xds.consumer import XdsConsumer
+from waypost._compat.xds.consumer import AdmittedClient, XdsConsumer
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.front import INNER_HOST, Front, FrontClient
 from waypost._compat.xds.grpc_server import (
@@ -31,22 +35,22 @@ from waypost._compat.xds.grpc_server import (
     metadata_of,
     start_server,
 )
-from waypost._compat.xds.report_budget import ReportBudget
 from waypost._compat.xds.report_reader import ReportReader
-from waypost._compat.xds.report_streams import REPORT_METHODS, ReportStream
-from waypost._compat.xds.resource_cache import FilteredResources, ResourceCache
+from waypost._compat.xds.report_streams import REPORT_METHODS, ReportBudget, ReportStream
+from waypost._compat.xds.resource_cache import ClientView, FilteredResources, ResourceCache
 from waypost._compat.xds.sotw import SotwStream
-from waypost._compat.xds.stream_handler import StreamHandler
+from waypost._compat.xds.stream_handler import StreamHandler, Versions
 from waypost._compat.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._compat.xds.tunnel import TunneledCall, TunnelProtocol
-from waypost._compat.xds.versions import Versions
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
+from waypost._protocol.access.certificates import SigningKey, is_signed_by, registry_certificate
 from waypost._protocol.access.credentials import AuthMode
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.http_server.validation import sender_of
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.container import Features
+from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import share_of
@@ -69,6 +73,31 @@ _DISMISS_NS: Final = 30_000_000_000
 
 If no node has a quorum, all clients reconnect this often. The node still serves them in between.
 """
+
+
+class ClientCertificates:
+    def __init__(self, keys: NodeKeys) -> None:
+        self._keys = keys
+
+    @property
+    def _signers(self) -> list[SigningKey]:
+        return [keys.clients_key for keys in (self._keys.present, self._keys.previous) if keys]
+
+    def request_certificate(self, context: ssl.SSLContext) -> None:
+        own = [registry_certificate(key).public_bytes(Encoding.PEM) for key in self._signers]
+        if authorities := b"".join(own).decode():
+            context.load_verify_locations(cadata=authorities)
+            context.verify_mode = ssl.CERT_OPTIONAL
+
+    def token_hashes_of(self, verified: bytes) -> list[bytes]:
+        """Return the hashes under which a client certificate is looked up in the identity table.
+
+        ``verified`` is a DER-encoded certificate that passed verification in the TLS handshake.
+        """
+        certificate = x509.load_der_x509_certificate(verified)
+        if any(is_signed_by(certificate, key.public_key()) for key in self._signers):
+            return [bytes.fromhex(str(attribute.value)) for attribute in certificate.subject]
+        return []
 
 
 class _Origin(NamedTuple):

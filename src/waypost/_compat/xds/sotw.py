@@ -21,8 +21,15 @@ See "State of the World" in the xDS protocol specification.
 
 import msgspec
 
-from waypost._compat.xds.resources import FULL_STATE_KINDS, IN_ORDER, Kind, Resource
-from waypost._compat.xds.responses import RESPONSE_BYTES_MAX, Nack, Response
+from waypost._compat.xds.resources import (
+    FULL_STATE_KINDS,
+    IN_ORDER,
+    RESPONSE_BYTES_MAX,
+    Kind,
+    Nack,
+    Resource,
+    Response,
+)
 from waypost._compat.xds.stream import XdsStream
 from waypost._compat.xds.subscription import WILDCARD, Subscription
 

@@ -25,8 +25,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection
 from typing import Any, Generic, TypeVar
 
-from waypost._compat.xds.resources import CDS, EDS, IN_ORDER, RDS, Kind
-from waypost._compat.xds.responses import Response
+from waypost._compat.xds.resources import CDS, EDS, IN_ORDER, RDS, Kind, Response
 from waypost._compat.xds.subscription import ResourceFinder, Subscription
 from waypost.model import ServiceName
 

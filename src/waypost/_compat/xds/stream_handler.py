@@ -6,6 +6,11 @@ which do no I/O. This module connects one of them to a gRPC call.
 When the call ends, the handler decides whether the client has *left* on purpose, or counts as *cut
 off*, for example by a network failure. A client that is cut off may still call the endpoints that
 it has, so a draining instance must not assume that this client has stopped using it.
+
+The version of a node's xDS responses, and waiting until the node has caught up with a client.
+
+A client that reconnects may have received newer resources from another node. The node waits before
+it responds, so that it does not replace those resources with older ones.
 """
 
 import asyncio
@@ -15,29 +20,58 @@ import time
 from collections.abc import Callable
 from typing import Final, cast
 
-from waypost._compat.xds.admitted_client import AdmittedClient
-from waypost._compat.xds.client_view import ClientView
-from waypost._compat.xds.consumer import XdsConsumer
+from waypost._compat.xds.consumer import AdmittedClient, XdsConsumer
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.grpc_server import Context, room_for
 from waypost._compat.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
 from waypost._compat.xds.names import full_resource, service_of
-from waypost._compat.xds.resources import Kind
-from waypost._compat.xds.responses import Response
+from waypost._compat.xds.resource_cache import ClientView
+from waypost._compat.xds.resources import Kind, Response
 from waypost._compat.xds.sotw import SotwStream
 from waypost._compat.xds.streams import XdsStreams
 from waypost._compat.xds.tunnel import TunneledCall
-from waypost._compat.xds.versions import Versions
+from waypost._protocol.native.wire import Resolve
 from waypost._server.registry.auth.limits import WATCHED
+from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import WaypostError
+
+_REVISION_DIGITS_MAX: Final = 18
+"""The maximum length of the revision in a client's version. Any such number fits in 63 bits."""
 
 _UNANSWERED_S: Final = 5.0
 """If a stream ends this long after a response without an ACK, its client counts as cut off.
 
 gRPC does not report whether the client has closed a stream, or has stopped responding to pings.
 """
+
+
+class Versions:
+    """Relates the versions in xDS messages to the revision of one node's catalog."""
+
+    def __init__(self, node: Node, reads: ReadView) -> None:
+        self._node = node
+        self._reads = reads
+
+    @property
+    def current(self) -> str:
+        """The version for new responses, which consists of the cluster id and the revision."""
+        return f"{self._node.cluster}.{self._node.revision}"
+
+    async def wait_for(self, version: str) -> None:
+        cluster, _, revision = version.rpartition(".")
+        is_revision = revision.isdecimal() and len(revision) <= _REVISION_DIGITS_MAX
+        # A single node cannot lag behind a leader. If its revision is lower than the client's
+        # revision, the node has lost its data and would never catch up.
+        is_multi_node = bool(self._node.native_addresses)
+        if cluster == self._node.cluster and is_revision and is_multi_node:
+            await self._reads.make_fresh(Resolve("", min_revision=int(revision)))
+
+    async def wait_for_latest(self) -> None:
+        """Wait until this node has applied every committed write, using a read barrier."""
+        await self._reads.make_fresh(Resolve("", consistency="linearizable"))
 
 
 class _Ending(enum.Enum):

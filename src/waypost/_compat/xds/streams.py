@@ -18,11 +18,10 @@ from waypost._compat.xds.consumer import XdsConsumer
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.metrics import REFUSED, RESPONSES, STREAMS
 from waypost._compat.xds.names import name_of
-from waypost._compat.xds.receipts import Receipt
 from waypost._compat.xds.resource_cache import ResourceCache
-from waypost._compat.xds.resources import EDS, Kind, short
-from waypost._compat.xds.responses import Nack
+from waypost._compat.xds.resources import EDS, Kind, Nack, short
 from waypost._compat.xds.sotw import SotwStream
+from waypost._compat.xds.subscription import Receipt
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric

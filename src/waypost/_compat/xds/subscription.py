@@ -10,14 +10,34 @@ A client subscribes to resources by name, or to all of them with a *wildcard*. T
   ``orders:h2``, but not ``orders:8080``. A wildcard includes only canonical names.
 
 A ``dict[str, None]`` serves as a set that keeps its order.
+
+Track the changes to Envoy's clusters that other responses must wait for or follow.
+
+Envoy needs three rules, which ``XdsStream`` applies with the help of this state:
+
+- A new cluster must be ready before a route refers to it.
+- A cluster may only be removed after the routes have stopped referring to it.
+- After a cluster has changed, its endpoints must be sent again, even if they are the same.
+
+The *further clusters* of a service are those that Envoy needs besides the cluster with the plain
+name, such as ``orders:h2`` besides ``orders``.
+
+Find the subscribed xDS resource names that belong to a service.
+
+Several names can refer to the same service, such as ``orders`` and ``orders:h2``. When the service
+changes, all of them must be looked up again.
+
+Find out when an xDS client has accepted the current state of some resources.
+
+A draining instance waits until its callers know that it is leaving. The node therefore requests a
+``Receipt`` for the service's endpoints from each stream that subscribes to them.
 """
 
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, Generic, Protocol, TypeVar
 
-from waypost._compat.xds.cluster_order import ClusterOrder
 from waypost._compat.xds.dirty_names import DirtyNames
-from waypost._compat.xds.name_limits import size_of, validate_count, validate_name
+from waypost._compat.xds.limits import size_of, validate_count, validate_name
 from waypost._compat.xds.names import (
     GRPC,
     full_resource,
@@ -27,15 +47,159 @@ from waypost._compat.xds.names import (
     short_resource,
     variant_of,
 )
-from waypost._compat.xds.receipts import Receipt, Receipts
-from waypost._compat.xds.resources import CDS, EDS, LDS, Kind, Resource
-from waypost._compat.xds.responses import Nack, Response
-from waypost._compat.xds.service_index import ServiceIndex
+from waypost._compat.xds.resources import CDS, EDS, LDS, Kind, Nack, Resource, Response
 from waypost.model import ServiceName
 
 _Sent = TypeVar("_Sent")
 
 WILDCARD: Final = "*"
+
+
+class ClusterOrder:
+    __slots__ = ("_further", "delays_routes", "replaced", "retired")
+
+    def __init__(self) -> None:
+        self._further: dict[ServiceName, list[str]] = {}
+        """The further clusters that a wildcard subscription includes, by service."""
+        self.delays_routes = False
+        """True if the client has not acknowledged a new cluster to which the routes refer."""
+        self.retired: dict[str, None] = {}
+        """The further clusters to remove once the client's routes no longer use them."""
+        self.replaced: dict[str, None] = {}
+        """The changed clusters whose endpoints have not been sent again."""
+
+    def set_further_clusters(self, service: ServiceName, current: list[str]) -> None:
+        """Record a service's further clusters, and retire those that it no longer has."""
+        before = self._further.pop(service, ())
+        if current:
+            self._further[service] = current
+
+        for name in before:
+            if name not in current:
+                self.retired[name] = None
+        for name in current:
+            if name not in before:
+                self.delays_routes = True
+
+
+class ServiceIndex:
+    """Groups the resource names of one subscription by service.
+
+    Invalid names are grouped under the service "". With ``records_changes``, the index also records
+    when a service gets a name or loses its last one.
+    """
+
+    __slots__ = ("_changes", "_records_changes", "_service_by_name", "names_by_service")
+
+    def __init__(self, *, records_changes: bool) -> None:
+        self.names_by_service: dict[ServiceName, dict[str, None]] = {}
+        """The names of each service. The inner dictionary serves as an ordered set."""
+        self._service_by_name: dict[str, ServiceName] = {}
+        self._records_changes = records_changes
+        self._changes: dict[ServiceName, bool] = {}
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._service_by_name
+
+    def add(self, name: str, service: ServiceName) -> None:
+        self._service_by_name[name] = service
+        self.names_by_service.setdefault(service, {})[name] = None
+        self._record_change(service, is_subscribed=True)
+
+    def discard(self, name: str) -> bool:
+        """Remove a name, and return True if it was in the index."""
+        service = self._service_by_name.pop(name, None)
+        if service is None:
+            return False
+
+        remaining = self.names_by_service[service]
+        del remaining[name]
+        if not remaining:
+            del self.names_by_service[service]
+            self._record_change(service, is_subscribed=False)
+        return True
+
+    def take_changes(self) -> dict[ServiceName, bool]:
+        """Return the services that were added (True) or removed (False) since the last call."""
+        changes = self._changes
+        self._changes = {}
+        return changes
+
+    def _record_change(self, service: ServiceName, *, is_subscribed: bool) -> None:
+        if self._records_changes and service:
+            self._changes[service] = is_subscribed
+
+
+class Receipt:
+    """A request to learn when a client has accepted the current state of some resources.
+
+    The receipt stays in the ``pending`` set until it is confirmed or withdrawn. Only a confirmation
+    calls ``done``.
+    """
+
+    __slots__ = ("_done", "_pending", "is_confirmed", "names", "unread")
+
+    def __init__(
+        self, names: Iterable[str], pending: "set[Receipt]", done: Callable[[], None]
+    ) -> None:
+        self.names = set(names)
+        self.unread = self.names.copy()
+        """The names whose resources have not been looked up since the request."""
+        self.is_confirmed = False
+        self._pending = pending
+        self._done = done
+        pending.add(self)
+
+    def confirm(self) -> None:
+        self.is_confirmed = True
+        self.withdraw()
+        self._done()
+
+    def withdraw(self) -> None:
+        self._pending.discard(self)
+
+
+class Receipts:
+    """The pending receipts of one subscription.
+
+    A receipt is confirmed once all of its resources have been looked up again, and the client has
+    acknowledged any response that resulted.
+    """
+
+    __slots__ = ("_pending", "rejected")
+
+    def __init__(self) -> None:
+        self._pending: set[Receipt] = set()
+        self.rejected: set[str] = set()
+        """The subscribed names whose latest response the client has rejected."""
+
+    def request(self, names: Iterable[str], done: Callable[[], None]) -> Receipt:
+        """Add a receipt that calls ``done`` once the client has accepted these resources."""
+        return Receipt(names, self._pending, done)
+
+    def note_looked_up(self, name: str) -> None:
+        for receipt in self._pending:
+            receipt.unread.discard(name)
+
+    def note_dropped(self, names: set[str]) -> None:
+        """Stop waiting for the resources from which the client has unsubscribed."""
+        self.rejected -= names
+        for receipt in self._pending:
+            receipt.unread -= names
+
+    def confirm_accepted(self) -> None:
+        """Confirm the receipts whose resources the client has accepted or no longer uses.
+
+        The caller must ensure that the client has answered every response.
+        """
+        for receipt in list(self._pending):
+            if not receipt.unread and receipt.names.isdisjoint(self.rejected):
+                receipt.confirm()
+
+    def confirm_all(self) -> None:
+        """Confirm every receipt, whatever the state of its resources."""
+        for receipt in list(self._pending):
+            receipt.confirm()
 
 
 class ResourceFinder(Protocol):

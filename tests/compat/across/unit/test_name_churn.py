@@ -11,7 +11,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
 from tests.unit.server.api.test_name_churn import ROUNDS
-from waypost._compat.nacos import cache_budget
+from waypost._compat.nacos import host_list
 from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.api.dns import reply_cache
 from waypost._server.catalog.deduplication import EXPIRY_MS
@@ -59,7 +59,7 @@ def short_retention(monkeypatch: pytest.MonkeyPatch) -> None:
         (reply_cache, "CACHE_S", 0),
         (shared, "RETAINED_S", 0),
         (encodings, "RETAINED_S", 0),
-        (cache_budget, "SWEEP_MS", 0),
+        (host_list, "SWEEP_MS", 0),
     ]:
         monkeypatch.setattr(module, name, value)
 

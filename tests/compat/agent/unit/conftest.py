@@ -13,7 +13,6 @@ from waypost._compat.agent import (
     forwarding,
     lookups,
     reconciler,
-    refresher,
     replay,
     reporter,
     session,
@@ -44,7 +43,7 @@ def short_intervals(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(replay, "RETRY_S", 0.09)
     monkeypatch.setattr(consul, "ACCOUNT_S", 10)
     monkeypatch.setattr(lookups, "SAVE_S", 0.02)
-    monkeypatch.setattr(refresher, "TICK_S", 0.02)
+    monkeypatch.setattr(lookups, "TICK_S", 0.02)
     monkeypatch.setattr(lookups, "STALE_AFTER_S", 10)  # A busy machine must not look like a hang.
 
 

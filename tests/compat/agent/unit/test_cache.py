@@ -10,9 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from waypost._compat.agent import cache
-from waypost._compat.agent.cache import Cache
-from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY, Entry
-from waypost._compat.agent.cache_file import FILE
+from waypost._compat.agent.cache import DNS_TOKEN_KEY, FILE, Cache, Entry
 from waypost._server.pki import private_files
 from waypost._server.tenants import account_at
 

@@ -21,9 +21,8 @@ from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until
 from waypost._client.link.failover import search_wait_ms
-from waypost._compat.agent import lookups, refresher
-from waypost._compat.agent.cache_entry import DNS_TOKEN_KEY
-from waypost._compat.agent.cache_file import FILE
+from waypost._compat.agent import lookups
+from waypost._compat.agent.cache import DNS_TOKEN_KEY, FILE
 from waypost._compat.consul.call import Call
 from waypost._net.host_port import split_host_port
 from waypost._protocol.health_checks import SESSION_TTL_MS
@@ -102,7 +101,7 @@ async def test_equivalent_queries_share_a_cached_response(
 async def test_late_response_updates_the_cache(
     server: LocalServer, relay: Relay, agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(refresher, "REFRESHES_PER_TICK", 0)
+    monkeypatch.setattr(lookups, "REFRESHES_PER_TICK", 0)
     relay.is_flowing.clear()
     await server.register("web", "new", host=NEW)
     for _ in range(3):
@@ -305,10 +304,10 @@ async def test_other_entries_are_refreshed_by_age_until_they_are_unused(
     await server.register("db", "db", host=NEW)
     cache = agent.agent._lookups.cache
 
-    monkeypatch.setattr(refresher, "SCAN_S", 0)
-    monkeypatch.setattr(refresher, "AGE_S_MAX", 0)
+    monkeypatch.setattr(lookups, "SCAN_S", 0)
+    monkeypatch.setattr(lookups, "AGE_S_MAX", 0)
     await wait_until(lambda: any(b'"db"' in each.body for each in cache), "the list is refreshed")
-    monkeypatch.setattr(refresher, "UNUSED_S", 0)
+    monkeypatch.setattr(lookups, "UNUSED_S", 0)
     await wait_until(lambda: not list(cache), "the entries are dropped")
 
 

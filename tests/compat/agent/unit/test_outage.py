@@ -10,7 +10,7 @@ from tests.compat.agent.running import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from waypost._compat.agent import journal, journal_comparison
+from waypost._compat.agent import journal, reconciler
 from waypost._compat.agent.journal import FILE
 from waypost._compat.agent.tunnels import NotSent, Request
 from waypost._server.listeners import HttpListener
@@ -275,7 +275,7 @@ async def test_restored_backup_does_not_undo_removals(relay: Relay, agent: Runni
 async def test_old_removals_do_not_fill_the_journal(
     agent: RunningAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal_comparison, "REMOVALS_BYTES_MAX", 1_000)
+    monkeypatch.setattr(reconciler, "REMOVALS_BYTES_MAX", 1_000)
     for number in range(10):
         await agent.register("job", ID=f"job-{number}")
         await agent.put(f"agent/service/deregister/job-{number}")

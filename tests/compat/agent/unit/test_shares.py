@@ -23,18 +23,16 @@ from waypost._compat.agent import (
     accounts,
     cache,
     checks,
+    connections,
     consul,
     consul_reads,
     consul_writes,
     dns,
     dns_cache,
-    dns_queues,
     forwarding,
     journal,
-    journal_entries,
-    journal_order,
-    link,
     reconciler,
+    replay,
     session,
 )
 from waypost._compat.agent.replay import LOGGED_MAX
@@ -216,7 +214,9 @@ async def test_idle_agent_sends_only_heartbeats_on_one_connection(
 
         present = server.registry.connection_tracker.present
         await wait_until(
-            lambda: len(present) == 1, "the other connections are closed", timeout_s=2 * link.IDLE_S
+            lambda: len(present) == 1,
+            "the other connections are closed",
+            timeout_s=2 * connections.IDLE_S,
         )
         assert await agent.lookup("m1.node.consul") == ["127.0.0.1"]
 
@@ -331,7 +331,7 @@ async def test_only_failed_checks_fail_while_no_result_can_be_sent(
             lambda: statuses(server, "web") == statuses(server, "other") == ["passing"], "both pass"
         )
 
-        monkeypatch.setattr(link.Link, "request", refuse)
+        monkeypatch.setattr(connections.Link, "request", refuse)
         probes["other"] = ProbeResult("critical", "refused")
 
         await wait_until(lambda: statuses(server, "other") == ["critical"], "the check fails")
@@ -387,7 +387,7 @@ async def test_work_takes_the_turns_of_its_account(
         seen.append(ACCOUNT.get())
 
     seen = list[str]()
-    for module in checks, consul, consul_writes, dns, dns_queues:
+    for module in checks, consul, consul_writes, dns, dns:
         monkeypatch.setattr(module, "pause", pause)
     async with start() as agent:
         await agent.lookup("m1.node.consul")
@@ -529,8 +529,8 @@ async def test_slow_external_names_delay_neither_heartbeats_nor_services(
 
     monkeypatch.setattr(ListenerContext, "answer_dns", hang)
     monkeypatch.setattr("waypost._server.api.native.requester.TASKS_MAX", 2)
-    monkeypatch.setattr(dns_queues, "IN_FLIGHT_MAX", 4)
-    monkeypatch.setattr(dns_queues, "WAITING_MAX", 4)
+    monkeypatch.setattr(dns, "IN_FLIGHT_MAX", 4)
+    monkeypatch.setattr(dns, "WAITING_MAX", 4)
     monkeypatch.setattr(dns, "TIMEOUT_S", 60)
     async with start() as agent:
         await agent.wait_for_sync()
@@ -564,7 +564,7 @@ async def test_slow_upstream_names_do_not_fail_the_services_of_other_tenants(
 
     waiting = list[bytes]()
     monkeypatch.setattr(forwarder.Forwarder, "forward", forward)
-    monkeypatch.setattr(dns_queues, "WAITING_MAX", 4)
+    monkeypatch.setattr(dns, "WAITING_MAX", 4)
     monkeypatch.setattr(dns, "TIMEOUT_S", 60)
     settings = DnsSettings(domains=(domain,), forward=(("127.0.0.1", 1),))
     async with running_server(secured_config(tmp_path), dns_port=0, dns=settings) as server:
@@ -831,13 +831,11 @@ def test_confirmed_token_does_not_move_entries_beyond_its_share(
     monkeypatch.setattr(journal, "BYTES_MAX", 10_000)
     saved = journal.Journal(None)
     for number, account in enumerate(["other"] * 9 + [account_at("127.0.0.1")]):
-        saved.add(
-            journal_entries.Entry("service", str(number), Request("PUT", b"/"), account=account)
-        )
+        saved.add(journal.Entry("service", str(number), Request("PUT", b"/"), account=account))
 
-    journal_order.update_accounts(saved, b"default", lambda _: "other", ())
+    replay.update_accounts(saved, b"default", lambda _: "other", ())
 
-    assert len(journal_order.requests_to_send(saved, b"default", lambda _: "other", ())) == 10
+    assert len(replay.requests_to_send(saved, b"default", lambda _: "other", ())) == 10
     assert saved._sizes.held("other") <= 5_000
 
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.nodes import LocalServer
-from waypost._compat.consul.table_topics import DigestTable, ServiceTags, tags_digest
+from waypost._compat.consul.topics import DigestTable, ServiceTags, tags_digest
 from waypost._server.runtime import scheduler
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from waypost._compat.eureka.application_view import WINDOW_MS
+from waypost._compat.eureka.catalog_view import NO_REGIONS, ViewSelector
 from waypost._compat.eureka.encoding import Form
-from waypost._compat.eureka.view_selector import NO_REGIONS, ViewSelector
 from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost.model import HEALTHS, Instance
 

@@ -1,7 +1,7 @@
 """A registration that is too large for one step of the event loop is rejected early."""
 
 from tests.support.nodes import LocalServer
-from waypost._compat.eureka.request_body import EUREKA_BODY_BYTES_MAX
+from waypost._compat.eureka.encoding import EUREKA_BODY_BYTES_MAX
 
 
 async def test_large_eureka_registration_is_rejected(server: LocalServer) -> None:

@@ -272,7 +272,7 @@ async def test_response_cache_is_bounded_and_loses_no_push(nacos: NacosHarness):
     first, greedy = await nacos.connect(), await nacos.connect()
     await first.subscribe("orders")
     with (
-        patch("waypost._compat.nacos.cache_budget.CACHE_BYTES_MAX", 300_000),
+        patch("waypost._compat.nacos.host_list.CACHE_BYTES_MAX", 300_000),
         patch("waypost._server.registry.reads.encodings.BYTES_MAX", 300_000),
     ):
         tracemalloc.start()

@@ -55,7 +55,7 @@ async def test_client_is_limited_to_its_grants(nacos: NacosHarness):
 
 @pytest.mark.parametrize("is_secured", [True])
 async def test_connection_retains_few_tokens(nacos: NacosHarness, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("waypost._compat.nacos.connection_logins.TOKENS_MAX", 2)
+    monkeypatch.setattr("waypost._compat.nacos.logins.TOKENS_MAX", 2)
     peer, second, third = [await logged_in(nacos, name) for name in "abc"]
     for token in peer.token, second.token, peer.token:
         peer.token = token

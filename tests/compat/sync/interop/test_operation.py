@@ -23,10 +23,9 @@ from tests.support.processes import WAYPOST
 from tests.support.waiting import poll_until
 from waypost._cli import exits
 from waypost._compat.sync.backend import open_backend
-from waypost._compat.sync.connections import connected
-from waypost._compat.sync.entries import BackendEntry, copy_of
+from waypost._compat.sync.entries import BackendEntry, SyncStep, copy_of
 from waypost._compat.sync.location import parse_location
-from waypost._compat.sync.steps import SyncStep
+from waypost._compat.sync.loop import connected
 from waypost.model import Instance
 
 

@@ -9,12 +9,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from waypost._compat.sync.backend import open_backend
-from waypost._compat.sync.entries import BackendEntry, Services
+from waypost._compat.sync.entries import BackendEntry, Services, SyncStep
 from waypost._compat.sync.location import parse_location
 from waypost._compat.sync.recent_writes import LOST_RETRY_S, RETRY_S
-from waypost._compat.sync.reconciler import Reconciler
-from waypost._compat.sync.spellings import FORMER_SPELLINGS_MAX
-from waypost._compat.sync.steps import SyncStep
+from waypost._compat.sync.reconciler import FORMER_SPELLINGS_MAX, Reconciler
 from waypost.model import HEALTHS, Health, Instance, validate_instance
 
 HOLD_S = 60

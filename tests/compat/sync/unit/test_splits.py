@@ -10,9 +10,8 @@ from tests.support.waiting import wait_until
 from tests.unit.server.api.test_preference import IDS, deploy
 from waypost._compat.eureka.bodies import SPARE_KEY
 from waypost._compat.sync.backends import eureka
-from waypost._compat.sync.backends.consul import _decode_rows
+from waypost._compat.sync.backends.consul import _decode_rows, decode_row, entry_of
 from waypost._compat.sync.backends.waypost import WaypostBackend
-from waypost._compat.sync.consul_rows import decode_row, entry_of
 from waypost._compat.sync.entries import MARK, copy_of
 from waypost._compat.sync.location import parse_location
 

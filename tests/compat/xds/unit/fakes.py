@@ -4,8 +4,16 @@ from collections import deque
 
 from waypost._compat.xds.delta import DeltaRequest, DeltaStream
 from waypost._compat.xds.names import Variant, is_canonical, name_of, service_of, variant_of
-from waypost._compat.xds.resources import CDS, EDS, FULL_STATE_KINDS, LDS, RDS, Kind, Resource
-from waypost._compat.xds.responses import Response
+from waypost._compat.xds.resources import (
+    CDS,
+    EDS,
+    FULL_STATE_KINDS,
+    LDS,
+    RDS,
+    Kind,
+    Resource,
+    Response,
+)
 from waypost._compat.xds.sotw import SotwRequest, SotwStream
 
 KINDS = (LDS, RDS, CDS, EDS)

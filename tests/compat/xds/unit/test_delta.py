@@ -4,7 +4,7 @@ import pytest
 
 from tests.compat.xds.unit.fakes import FakeResources
 from waypost._compat.xds.delta import DeltaRequest, DeltaStream
-from waypost._compat.xds.name_limits import size_of
+from waypost._compat.xds.limits import size_of
 from waypost._compat.xds.resources import CDS, EDS, Kind
 
 pytestmark = pytest.mark.slow

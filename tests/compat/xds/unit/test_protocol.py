@@ -7,9 +7,8 @@ from hypothesis import strategies as st
 from tests.compat.xds.unit.fakes import KINDS, Client, FakeResources
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.dirty_names import NAMES_AT_ONCE
-from waypost._compat.xds.name_limits import NAMES_MAX
-from waypost._compat.xds.resources import CDS, EDS, LDS, RDS
-from waypost._compat.xds.responses import RESPONSE_BYTES_MAX
+from waypost._compat.xds.limits import NAMES_MAX
+from waypost._compat.xds.resources import CDS, EDS, LDS, RDS, RESPONSE_BYTES_MAX
 from waypost._compat.xds.sotw import SotwStream
 from waypost.errors import Overloaded
 

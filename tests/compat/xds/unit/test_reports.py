@@ -31,8 +31,8 @@ from tests.support.clients.xds.reports import (
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._compat.xds import report_budget, report_streams
-from waypost._compat.xds.report_budget import CPU_US_PER_S, ReportBudget
+from waypost._compat.xds import report_streams
+from waypost._compat.xds.report_streams import CPU_US_PER_S, ReportBudget
 from waypost._compat.xds.resources import CDS, RDS, encode_resource
 from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.admin_wire import AccessRequest
@@ -254,7 +254,7 @@ async def test_load_report_is_counted_by_version_while_the_stream_is_open(node: 
 async def test_interval_of_load_reports_grows_with_the_number_of_clients(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(report_budget, "_LOAD_REPORTS_PER_S", 0.2)
+    monkeypatch.setattr(report_streams, "_LOAD_REPORTS_PER_S", 0.2)
     streams, intervals_s = list[Any](), list[int]()
     for _ in range(4):
         streams.append(stream := node.open(LOAD_REPORTS))
@@ -328,7 +328,7 @@ async def test_revoked_client_cannot_go_on_reporting(node: Node) -> None:
 
 
 async def test_number_of_streams_is_limited(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(report_budget, "STREAMS_MAX", 1)
+    monkeypatch.setattr(report_streams, "STREAMS_MAX", 1)
     first = node.open(ACCESS_LOGS)
     await first.initial_metadata()
 
@@ -342,7 +342,7 @@ async def test_flood_is_sampled_and_marked_as_partial(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert not (await node.log(entry(ATTEMPT))).is_partial
-    monkeypatch.setattr(report_budget, "CPU_US_PER_S", 2_800)
+    monkeypatch.setattr(report_streams, "CPU_US_PER_S", 2_800)
     monkeypatch.setattr(report_streams, "thread_time", itertools.count(step=0.000_2).__next__)
     monkeypatch.setattr(report_streams, "_OFTEN_S", 0)
     budget = ReportBudget(lambda: 0)
@@ -369,7 +369,7 @@ def test_flood_leaves_room_for_other_tenants_and_ends_with_the_second(step_us: i
 
 def test_cpu_time_of_the_process_is_charged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     cpu_s = [100.0]
-    monkeypatch.setattr(report_budget, "process_time", lambda: cpu_s[0])
+    monkeypatch.setattr(report_streams, "process_time", lambda: cpu_s[0])
     budget = ReportBudget(lambda: 0)
     budget.take("earlier", 10_000, budget.measure_unpaid_us())
 

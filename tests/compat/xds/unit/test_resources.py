@@ -23,10 +23,10 @@ from waypost._compat.xds.resources import (
     IN_ORDER,
     LDS,
     RDS,
+    Response,
     assignments_of,
     encode_resource,
 )
-from waypost._compat.xds.responses import Response
 from waypost._compat.xds.sotw import SotwRequest
 from waypost._server.runtime.chunking import at_once
 from waypost.errors import Invalid

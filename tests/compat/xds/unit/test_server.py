@@ -15,9 +15,8 @@ from tests.compat.xds.unit.records import record
 from tests.support.nodes import running_server
 from tests.support.waiting import poll_until
 from waypost._compat.xds import streams
-from waypost._compat.xds.limits import XDS_REQUEST_BYTES_MAX
+from waypost._compat.xds.limits import NAMES_MAX, XDS_REQUEST_BYTES_MAX
 from waypost._compat.xds.messages import decode_delta, decode_sotw
-from waypost._compat.xds.name_limits import NAMES_MAX
 from waypost._compat.xds.resource_cache import ResourceCache
 from waypost._compat.xds.resources import CDS, EDS, LDS
 from waypost._compat.xds.server import XdsServer

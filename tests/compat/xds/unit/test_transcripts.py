@@ -10,8 +10,7 @@ import pytest
 
 from tests.compat.xds.unit.fakes import FakeResources
 from waypost._compat.xds.delta import DeltaRequest, DeltaStream
-from waypost._compat.xds.resources import CDS, EDS, LDS, RDS
-from waypost._compat.xds.responses import Response
+from waypost._compat.xds.resources import CDS, EDS, LDS, RDS, Response
 from waypost._compat.xds.sotw import SotwRequest, SotwStream
 
 pytestmark = pytest.mark.slow

@@ -8,12 +8,14 @@ also mark unhealthy instances as healthy.
 
 An instance that the sync has written is a *copy*, and one that a provider has registered itself is
 an *original*. ``sync.nacos_api`` sends the requests.
+
+Decide which Waypost service stands for each service in a Nacos registry.
 """
 
 import asyncio
 import re
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -27,6 +29,7 @@ from waypost._compat.sync.entries import (
     ID_KEY,
     MARK,
     BackendEntry,
+    SyncStep,
     address_of,
     flat_meta,
     read_tags,
@@ -34,8 +37,6 @@ from waypost._compat.sync.entries import (
 from waypost._compat.sync.http_backend import HttpBackend, paced
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.nacos_api import NO_SUCH_API, NacosApi, Registration
-from waypost._compat.sync.nacos_name_owners import NameClaims
-from waypost._compat.sync.steps import SyncStep
 from waypost._net.host_port import join_host_port
 from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
 from waypost.model import NACOS_NAME_KEY, Instance, Record, ServiceName, dotted_name
@@ -52,6 +53,36 @@ _TIMEOUTS: Final = dict.fromkeys(
     ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
 )
 """Metadata that sets a copy's heartbeat timeouts to one day, as the sync sends no heartbeats."""
+
+
+class NameClaims:
+    """The Nacos name that owns each Waypost service name.
+
+    Nacos names are case-sensitive, but Waypost names are not, so ``orders`` and ``Orders`` compete
+    for the Waypost name ``orders``. Only one of them, the *claimant*, gets this *plain* name. The
+    other gets a *hashed* name, such as ``orders-3f9a2c71``. So does a Nacos name that has no plain
+    form, for example because it is not valid in DNS.
+    """
+
+    def __init__(self) -> None:
+        self._claimants: dict[ServiceName, NacosName] = {}
+
+    def assign(self, names: Iterable[NacosName], *, keep: dict[ServiceName, NacosName]) -> None:
+        """Choose the claimants anew among ``names``, except that the claimants in ``keep`` stay."""
+        claimants = dict(keep)
+        # The sorting makes the choice deterministic, and prefers lowercase letters.
+        for name in sorted(names, key=lambda name: name.name, reverse=True):
+            claimants.setdefault(name.plain, name)
+        self._claimants = claimants
+
+    def claimant_of(self, service: ServiceName) -> NacosName | None:
+        return self._claimants.get(service)
+
+    def service_of(self, name: NacosName) -> ServiceName:
+        """Return the Waypost name for a Nacos name, which is the plain one if that is available."""
+        claimant = self.claimant_of(name.plain)
+        is_taken = claimant is not None and claimant != name
+        return name.plain if name.plain and not is_taken else name.hashed
 
 
 class _Login(msgspec.Struct, frozen=True, rename="camel"):
