@@ -1,13 +1,12 @@
 """Translate the well-known facts of an instance to and from the places where frameworks keep them.
 
-The facts are the version, the zone, TLS, the protocol, the weight and the named ports. The table is
-in docs/reference/apis/index.md. A field of an API takes precedence over the metadata.
+The *facts* are the version, the zone, TLS, the protocol, the weight and the named ports. The table
+is in docs/reference/apis/index.md. A field of an API takes precedence over the metadata.
 
 Spring, Kratos, Hertz and Kitex, which are named below, are frameworks whose clients read the facts.
 
-The response in which an API shows an instance to clients is called a *listing*. A listing adds the
-facts to the metadata, and records that it has done so. A registration removes these additions
-again, in case the client has copied the instance from a listing (see ``listings``).
+A listing adds the facts to the metadata, and records that it has done so. A registration removes
+these additions again, in case the client has copied the instance from a listing (see ``listings``).
 """
 
 import re

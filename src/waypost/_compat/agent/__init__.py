@@ -1,29 +1,33 @@
 """The agent, an optional process that serves the Consul API, DNS and xDS on one machine.
 
 The agent has no catalog and no API handlers of its own. It forwards each request to a node, and
-adds the parts that need a process on the machine:
+adds what needs a process on the machine: it probes the machine's checks, repeats lost
+registrations, and responds from a cache during an outage. ``app`` builds the parts, and ``session``
+combines those that face the registry. ``features/agents`` is the registry's side.
 
-- ``session`` combines the parts that face the registry. ``connections`` reaches a node, and
-  ``needed_apis`` moves the agent away from one that lacks an API. ``reporter`` proves that the
-  machine is alive, ``reconciler`` advances the ``sync_state``, and ``departure`` tracks leaving.
-- ``checks`` probes the machine's services, ``check_tracker`` knows which results the catalog lacks,
-  and ``check_exchange`` sends them.
-- ``consul`` and ``dns`` forward requests, and respond from a ``cache`` during an outage.
-  ``consul_cache`` and ``dns_cache`` build their entries, and ``dns_queues`` limits DNS queries.
-- ``consul_reads`` and ``consul_writes`` retry requests, by the common rules in ``forwarding``.
-- ``xds`` admits gRPC streams, ``xds_relay`` relays them, and ``xds_client`` reads their requests.
-  During an outage, ``xds_fallback`` serves a stream with the resources in ``xds_cache``.
-- ``clients`` decides which clients may send tokens or use the default token.
-- ``lookups`` decides when the cache responds, and ``refresher`` keeps it current. ``cache_entry``
-  defines its entries, and ``cache_file`` saves them.
-- ``tunnels`` carries HTTP requests and xDS streams over the native port.
-- ``link`` carries the native requests that must not delay the session.
-- ``journal`` and ``replay`` repeat the registrations that the registry has missed or lost.
-  ``journal_entries`` recognizes those requests, ``journal_comparison`` finds the lost ones, and
-  ``journal_order`` sorts them.
-- ``accounts`` finds the tenant whose share a request uses.
+A Consul request arrives in ``consul``, which admits it and sends it to the node through
+``tunnels``. ``consul_reads`` stores the response to a read in the ``cache``, by the rules in
+``lookups``. ``consul_writes`` stores a registration in the ``journal``. After an outage,
+``reconciler`` finds what the registry lacks, and ``replay`` sends it again. ``dns`` and ``xds``
+forward their protocols in the same way, and share the cache.
 
-``app`` combines them. ``features/agents/sessions.py`` is the registry's side.
+Terms:
+
+- A *report* is the agent's heartbeat, which opens and renews its session.
+- The *listing* is the catalog's list of the instances and checks on this machine.
+- A *tunnel* is a connection to the node's native port that carries HTTP requests or an xDS stream.
+  A *link* is a further connection for native requests.
+- A *lookup* is a read that finds services or their instances.
+- The *default token* is the token that the agent lends to clients that send none.
+- The *journal* has the latest request about each service, check and maintenance flag of this
+  machine, which is the request's *subject*. A request is *pending* while the registry may lack it,
+  and *confirmed* once the registry has applied it.
+- A *position* is the number of an arrival or a confirmation in the journal. One counter numbers
+  both, so the order of any two events is known.
+- The agent is *in sync* once it has sent the registrations that the registry lacked.
+
+Everything that the agent limits is divided among accounts. A request's account is the identity of
+its token, or the client's address while that identity is unknown (see ``accounts``).
 """
 
 from waypost._extensions import Command, Extension

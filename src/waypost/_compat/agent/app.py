@@ -1,9 +1,4 @@
-"""Build an agent from its configuration, and start and stop it.
-
-The *session* is the agent's link to the registry. The *journal* stores what the agent's clients
-have registered, and the *cache* stores the responses to their lookups. The *default token* is the
-token that the agent lends to clients that send none (see ``clients``).
-"""
+"""Build an agent from its configuration, and start and stop it."""
 
 import asyncio
 import contextlib

@@ -1,7 +1,6 @@
 """The agent's cache, which has the latest response to each read and is limited in size.
 
-The space is divided fairly. Each entry counts toward an *account*, which is an identity or a client
-address, and a *tenant* is a group of accounts (see ``tenants``). A full cache evicts in this order:
+The space is divided fairly. A full cache evicts in this order:
 
 1. The *abandoned* entries, which cannot be refreshed and have not been requested for an hour.
 2. The responses to made-up names, such as "not found", of the clients without a token.
@@ -10,16 +9,13 @@ address, and a *tenant* is a group of accounts (see ``tenants``). A full cache e
 A tenant that reads many names therefore displaces only its own entries. This protects the other
 tenants, which could not fetch their entries again during an outage.
 
-One response in an agent's cache, with what the cache needs to find, refresh and evict it.
+Each token has its own entries. Say that a client with the token T reads ``/v1/health/service/web``.
+The response is stored under the key ``(sha256(T), b"/v1/health/service/web")``, so only a client
+with T can get it.
 
-For example, a client with the token T reads ``/v1/health/service/web``. The response is stored
-under the key ``(sha256(T), b"/v1/health/service/web")``, so only a client with T can get it. Such a
-read, which finds services or their instances, is called a *lookup*.
-
-Save an agent's cache in its data directory, and load it at the next start.
-
-The file is a checksum followed by MessagePack. It has the hashes of tokens, but no tokens. The
-agent can work without the file, so a damaged one is ignored, and a failed write is only logged.
+The cache is saved in the data directory, and loaded at the next start. The file is a checksum
+followed by MessagePack. It has the hashes of tokens, but no tokens. The agent can work without the
+file, so a damaged one is ignored, and a failed write is only logged.
 """
 
 import asyncio

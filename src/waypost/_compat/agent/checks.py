@@ -1,22 +1,17 @@
-"""Probe the checks that were registered through this agent.
+"""Probe the checks that were registered through this agent, and send their results.
 
 The registry lists the checks, so they survive a restart of the agent. The timing and thresholds
 are those of a node (see ``features.checks``), and probes continue during an outage.
 
-Each probe has a *result*. A result that changes the check's state becomes its *finding*. The agent
-sends the finding to the registry as a *report*, until the catalog has it (see ``check_tracker``).
+A probe's result that changes the check's state becomes its *finding*. The agent sends the finding
+to the registry until the catalog has it.
 
-Each check counts toward the *account* of its owner, and each account gets a fair share of the
-probes and of each batch of reports (see ``tenants``).
+Each check counts toward the account of its owner, and each account gets a fair share of the probes
+and of each batch of findings.
 
-Track whether the catalog has the latest finding of a health check that runs on an agent.
-
-Exchange an agent's checks with the registry: fetch which to run, and send their results.
-
-The agent learns its checks from the *listing*, which is the catalog's list of the instances and
-checks on this machine. The requests for listings and results can fail while the agent's heartbeats
-still succeed, and the catalog would then keep outdated statuses. This module therefore measures how
-long these requests have been failing, so that the session can react.
+The requests for listings and results can fail while the agent's heartbeats still succeed, and the
+catalog would then keep outdated statuses. ``CheckExchange`` therefore measures how long these
+requests have been failing, so that the session can react.
 """
 
 import asyncio

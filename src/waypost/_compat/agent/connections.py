@@ -2,12 +2,10 @@
 
 The client library's ``Channel`` chooses the node and fails over. The channel's own connection
 carries only the agent's heartbeats, which are always small, so no client can delay them and make
-the agent's session expire. All other work uses further connections to the same node: *tunnels* for
-HTTP requests and xDS streams, and *links* for native requests.
+the agent's session expire. All other work uses further connections to the same node: tunnels, and
+links that are open only while they are in use.
 
-Send native requests on a connection of their own, which is open only while it is in use.
-
-Notice that a node lacks an API that the agent forwards to it, and look for another node.
+If the node lacks an API that the agent forwards to it, the agent looks for another node.
 """
 
 import asyncio

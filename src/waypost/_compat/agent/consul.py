@@ -3,10 +3,9 @@
 ``consul_reads`` and ``consul_writes`` do the forwarding, and handle outages. This module decides
 first whether a request is admitted.
 
-Each request counts toward an *account*: the identity of its token, or the client's address while
-that identity is unknown. An account may have only its fair share of the requests in progress (see
-``SharedLimit``). The agent cannot verify tokens, so it asks the node for the identity of each new
-one. Admission has these steps:
+An account may have only its fair share of the requests in progress (see ``SharedLimit``). The agent
+cannot verify tokens, so it asks the node for the identity of each new one. Admission has these
+steps:
 
 1. Before reading the body, wait briefly for the identity, and count the connection toward it.
 2. If the account is already busy, wait longer for the identity. Many clients can have the same

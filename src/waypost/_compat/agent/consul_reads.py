@@ -1,21 +1,19 @@
 """Forward the reads of the Consul API to a node, and fall back on the cache during an outage.
 
 If no node serves a read in time, the client gets the latest response to the same read with the same
-token, marked as stale. ``consul_cache`` decides which reads qualify.
+token, marked as stale.
 
 The client also gets the cached response if a node refuses its token, unless the refusal proves that
 the token has lost its access. ``ConsulCache.honor_refusal`` drops the response in that case.
 
-Store the responses to Consul's reads in the agent's cache, and find them during an outage.
-
-A cache key consists of a *token key*, which stands for the token, and a *subject*, which is the
-path with the parameters that select the data. For example,
-``/v1/health/service/web?passing&index=7`` and the same read without ``index`` have one subject.
+A cache key consists of a token key, which stands for the token, and a subject, which is the path
+with the parameters that select the data. For example, ``/v1/health/service/web?passing&index=7``
+and the same read without ``index`` have one subject.
 
 Not every read may get a cached response:
 
-- *Lookups*, which find services or their instances, get one unless they ask for consistent data.
-  So do the reads of the agent's own services and checks.
+- Lookups get one unless they ask for consistent data. So do the reads of the agent's own services
+  and checks.
 - Reads of KV keys, sessions and events get one only if they ask for stale data, because a lock
   holder relies on errors to learn of an outage.
 

@@ -4,7 +4,7 @@ A write that no node can serve is retried for a few seconds (see ``may_hold``), 
 notice a failover or an election. What happens after that depends on the write:
 
 - A change to this machine's services and checks succeeds, as in Consul. The agent stores it in its
-  *journal* as pending, and sends it when the registry is back. The same goes for a logout.
+  journal as pending, and sends it when the registry is back. The same goes for a logout.
 - Any other write fails.
 """
 

@@ -12,18 +12,13 @@ others, so there are three queues, each with its own connection:
 3. The *host names* queue has the queries for services whose instances were registered with a host
    name instead of an IP address.
 
-Each query counts toward an *account*, which may fill only its share of a queue. The account is the
-client's address, except in the third queue. There it is the identity that registered the service,
-so that one tenant's slow host names do not block the services of the others. A query's
-``QueuePlace`` records which queue and account it currently counts toward.
+An account may hold no more of a queue than it leaves free. One busy account can thus fill half of a
+queue, the next one a quarter, and so on (see ``SharedLimit``). The account is the client's address,
+except in the third queue. There it is the identity that registered the service, so that one
+tenant's slow host names do not block the services of the others. A query's ``QueuePlace`` records
+which queue and account it currently counts toward.
 
 The methods that fetch a reply return None if the client should get a reply from the cache instead.
-
-Limit the DNS queries that wait for the node, so that no client can crowd out the others.
-
-Each query counts toward an *account*, which is its client's address or an identity. An account may
-hold no more of a queue than it leaves free. One busy account can thus fill half of a queue, the
-next one a quarter, and so on (see ``SharedLimit``).
 """
 
 import asyncio

@@ -1,23 +1,9 @@
 """Remember the registrations that were made through an agent, so that they can be sent again.
 
-The journal holds the latest request about each service, check and maintenance flag of this machine
-(the request's *subject*), separately for each token. A request is *pending* while the registry may
-lack it, for example because it arrived during an outage. Once the registry has applied it, it is
-*confirmed*.
-
-Each arrival and each confirmation gets a *position* from one counter, so that the order of any two
-events is known. Each entry counts toward an *account*, which is an identity or a client address,
-and a *tenant* is a group of accounts. Both may fill only a share of the journal (see ``tenants``).
-
-``journal_order`` chooses the requests to send, and ``journal_comparison`` finds those that the
-registry has lost or that are obsolete.
-
-Recognize the Consul requests that an agent's journal keeps, and turn them into entries.
-
-These are the requests that change a service, a check or a maintenance flag of this machine, and the
-logouts. The thing that a request changes is called its *subject*. For example,
-``PUT /v1/agent/service/deregister/web-1`` becomes a removal with the kind "service" and the id
-"web-1".
+The journal keeps the requests that change a service, a check or a maintenance flag of this machine,
+and the logouts. For example, ``PUT /v1/agent/service/deregister/web-1`` becomes a removal with the
+kind "service" and the id "web-1". It holds the latest request about each subject, separately for
+each token. An account and a tenant may each fill only a share of the journal.
 """
 
 import asyncio

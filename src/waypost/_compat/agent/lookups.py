@@ -1,25 +1,22 @@
-"""Decide when the agent's APIs respond from the cache, and when a response may enter it.
+"""Decide when the agent responds from its cache, and keep the cached responses current.
 
-A *lookup* is a read that finds services or their instances. The Consul API, DNS and xDS share these
-rules:
+The Consul API, DNS and xDS share these rules:
 
 - A node gets ``STALE_AFTER_S`` to respond if the cache can serve the request.
 - During an outage and shortly after it, a worse response does not replace a cached lookup.
 - The cache is emptied if the registry has revoked the access of the agent itself. Any other failed
   login of the agent counts as an outage.
 
-Refresh the outdated entries of an agent's cache in the background.
-
-Without this, a name that was looked up long before an outage would resolve to the instances of an
-earlier deployment. An entry is refreshed for one of two reasons:
+``Refresher`` refreshes entries in the background. Without it, a name that was looked up long before
+an outage would resolve to the instances of an earlier deployment. An entry is refreshed for one of
+two reasons:
 
 - Its services have changed. The node sends *change counters* with the response to each heartbeat,
   and the entry's ``stamp`` has the values that its counters had when it was fetched. If the values
   differ now, the entry is outdated.
 - It is old: it was neither fetched nor tried for ``AGE_S_MAX`` (see ``Entry.checked_s``).
 
-The refreshes are limited, so the *accounts* take turns. An entry's account is the identity or the
-client address that it counts toward.
+The refreshes are limited, so the accounts take turns.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
 """Track an agent's default namespace, and discard the state that belongs to an earlier one.
 
-An agent forwards its clients' requests to the registry's nodes. A client can use a short service
-name such as "web", and the node looks that name up in the default namespace. The agent's cache of
-responses and its journal of registrations keep the short names. After a change of the namespace,
-"web" would mean another service, so the old entries must be discarded.
+A client can use a short service name such as "web", and the node looks that name up in the default
+namespace. The agent's cache of responses and its journal of registrations keep the short names.
+After a change of the namespace, "web" would mean another service, so the old entries must be
+discarded.
 """
 
 import logging

@@ -1,18 +1,13 @@
 """Find out which registrations the registry lacks, and decide when the agent is in sync.
 
-After each heartbeat, the agent *reconciles*: it compares the registrations that its clients have
-made (the *journal*) with the instances and checks that the catalog has on this machine (the
-*listing*). ``Replay`` then sends what the registry lacks, and the agent is *in sync*.
+After each heartbeat, the agent compares its journal with the listing. ``Replay`` then sends what
+the registry lacks.
 
-A listing is already slightly old when it arrives. The journal therefore numbers its events, and the
-agent notes the current number before each heartbeat. This is the listing's *position*. A request
-that the registry has confirmed after that position may be missing from the listing.
+A listing is already slightly old when it arrives. The agent therefore notes the journal's position
+before each heartbeat, as the listing's position. A request that the registry has confirmed after
+that position may be missing from the listing.
 
-Compare an agent's journal with a *listing* of what the catalog has on this machine.
-
-The journal has the latest request about each service, check and maintenance flag (the request's
-*subject*). A request either registers or removes its subject, and is *pending* until the registry
-confirms it. There are two cases:
+A request either registers or removes its subject. The comparison has two cases:
 
 - The agent's session is new, so the registry may have lost anything. ``repeat_all`` makes the
   requests pending again. That includes removals, because a restored backup may have their subjects.

@@ -1,21 +1,13 @@
 """Send the registrations that the registry has missed or lost.
 
-The agent's *journal* stores its clients' registrations, and knows which of them are still pending.
-Each is sent with the token that it arrived with. An *account* is the identity behind a token, and
-can have several tokens. The accounts take turns. If a request must be retried, only the later
-requests with the same token wait for it, so a refused or throttled client delays no other.
+Each pending request of the journal is sent with the token that it arrived with. The accounts take
+turns, and each can have several tokens. If a request must be retried, only the later requests with
+the same token wait for it, so a refused or throttled client delays no other.
 
-The session calls ``resume`` after each heartbeat, with the current *listing* of what the catalog
-has on this machine. The journal numbers its events, and such a number is a *position*. A listing is
-sure to include the requests that were confirmed before its position.
+The session calls ``resume`` after each heartbeat, with the current listing. A listing is sure to
+include the requests that were confirmed before its position.
 
-Choose the order in which an agent sends the pending requests of its journal.
-
-The *journal* has the registrations of the agent's clients. An entry is *pending* if the registry
-may lack it. Each request is sent with the token that it arrived with, and counts toward an
-*account*: the identity behind that token, or the client's address while the identity is unknown.
-
-The functions have these arguments in common:
+The functions that choose the order have these arguments in common:
 
 - ``default_hash`` is the hash of the token that the agent lends to clients without one. A request
   is skipped if it has already failed because that token has expired.

@@ -1,14 +1,14 @@
 """Open and renew an agent's session with the registry, by sending a heartbeat every second.
 
-A heartbeat is called a *report*. The first report opens the session, and the later ones renew it.
-Reports also protect the catalog from outdated statuses of the health checks that the agent runs:
+The first report opens the session, and the later ones renew it. Reports also protect the catalog
+from outdated statuses of the health checks that the agent runs:
 
 - If a check has failed and its result is not sent yet, the report says so. The node then refuses to
   reopen an expired session, because the instance would look healthy (see ``REOPENING_DELAY_S``).
 - If the agent cannot fetch its checks or send their results for a long time, the report itself
   names the failed checks (see ``LOST_CHECKS_S``).
 
-Track the removal of an agent's machine from the registry, which ``consul leave`` requests.
+``consul leave`` ends the reports, and removes the machine from the registry.
 """
 
 import asyncio

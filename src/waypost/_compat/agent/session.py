@@ -2,16 +2,12 @@
 
 When the agent starts or returns from an outage, these parts take their steps in order:
 
-1. ``connections`` reaches a node. Requests can now be forwarded through its *tunnels*.
-2. ``reporter`` sends a heartbeat, which is called a *report*. That opens the agent's session.
-3. The reconciler finds the registrations that the registry lacks. It compares the catalog with the
-   *journal*, in which the agent stores the registrations of its clients.
-4. ``replay`` sends those registrations, and the agent is then *in sync*.
+1. ``connections`` reaches a node. Requests can now be forwarded through its tunnels.
+2. ``reporter`` sends a report, which opens the agent's session.
+3. ``reconciler`` finds the registrations that the registry lacks.
+4. ``replay`` sends those registrations, and the agent is then in sync.
 
 A failed report or a lost connection takes the agent out of sync again (see ``SyncState``).
-
-Each forwarded request counts toward an *account*, which gets a fair share of the connections. The
-account is the identity of the request's token, or the client's address if that is unknown.
 """
 
 import asyncio

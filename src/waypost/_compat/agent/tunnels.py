@@ -2,11 +2,9 @@
 
 The native port is the only one that a connection string names, and its fingerprint verifies the
 node without a certificate authority. No HTTP library can open such a connection, so this module
-uses the HTTP/1.1 codec itself. Each request in progress and each stream has its own connection,
-which is called a *tunnel*.
+uses the HTTP/1.1 codec itself. Each request in progress and each stream has its own tunnel.
 
-Handshakes and the memory for responses are divided fairly. Each request counts toward an *account*,
-which is an identity or a client address, and a *tenant* is a group of accounts (see ``tenants``).
+Handshakes and the memory for responses are divided fairly among the accounts and their tenants.
 """
 
 import asyncio

@@ -5,15 +5,15 @@ the client has selected, if any. A running client keeps the entry current, and o
 refreshes it like any other lookup. Envoy's wildcard subscription is not cached, because it would
 fill the cache with every service.
 
-An entry's key is a *token key* and a *subject*. The subject has the namespace and the service, as
-in ``XDS_SUBJECT + b"team-a orders"``. The token key stands for the token that the client has sent:
+An entry's key is a token key and a subject. The subject has the namespace and the service, as in
+``XDS_SUBJECT + b"team-a orders"``. The token key stands for the token that the client has sent:
 
 - For a token of the client's own, the token key is the token's hash.
-- A client that sends no token uses the agent's *default token*, if there is one. Such clients share
+- A client that sends no token uses the agent's default token, if there is one. Such clients share
   one token key.
 - A client that sends ``NO_TOKEN`` asks to stay anonymous, and does not get the default token.
 
-An entry also has an *account*, which only says whose share of the cache the entry uses.
+An entry's account only says whose share of the cache the entry uses.
 
 The node reports a change counter for each service about once per second. An entry's *stamp* is the
 counter's value when the entry was fetched, and the agent calls ``refresh`` when the two differ.

@@ -2,18 +2,12 @@
 
 During an outage, the agent keeps each new stream open until a node responds again. If the streams
 kept failing instead, the client would wait for up to two minutes before its next attempt. A client
-that starts during the outage has no resources yet, so ``xds_fallback`` sends it the cached ones.
+that starts during the outage has no resources yet, so it gets the cached ones. A client that was
+already running has its resources, which may be newer than the cached ones, so the agent does not
+replace them. The requests of such a client contain the version that it has, whereas those of a new
+client contain none.
 
-Most streams subscribe to resources. On the others, the client sends *reports*, such as statistics
-about its calls.
-
-The agent's end of one xDS stream from a gRPC client.
-
-Serve an xDS stream from the agent's cache, because no node has accepted the stream.
-
-This is for the gRPC clients that start during an outage. A client that was already running has its
-resources, which may be newer than the cached ones, so the agent does not replace them. The requests
-of such a client contain the version that it has, whereas those of a new client contain none.
+Most streams subscribe to resources. On the others, the client sends statistics about its calls.
 """
 
 import asyncio

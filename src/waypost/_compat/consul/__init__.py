@@ -1,17 +1,21 @@
 """The Consul HTTP API (``/v1/…``), implemented on top of the registry's operations.
 
-Start with ``routes``, which lists the endpoints, and with ``app`` and ``call``, which dispatch a
-request to its handler. The handlers are grouped like the chapters of Consul's documentation:
-``agent_reads``, ``agent_services``, ``agent_checks``, ``catalog``, ``health``, ``kv``,
-``sessions``, ``txn`` and ``events``. They share these modules:
+``app`` finds a request's handler in ``routes``, and gives it a ``Call``, with which it reads,
+writes and responds. The handlers are grouped like the chapters of Consul's documentation. For
+example, ``agent_services`` handles a registration: ``bodies`` decodes it, ``service_forms`` and
+``check_forms`` convert it, and the handler commits one log entry. ``health`` handles a query for a
+service: ``lookups`` waits as the query demands and selects the instances, and ``catalog_view``
+renders them. ``state`` holds the caches that the handlers share.
 
-- ``bodies``, ``service_forms``, ``check_forms`` and ``names`` parse requests.
-- ``agent`` finds the machine that a request refers to, and ``registration`` has the rules for ids.
-- ``catalog_view`` renders responses, using ``node_view``, ``service_view`` and ``check_view``.
-- ``precedence`` chooses among the instances that have the same id on a node.
-- ``service_reads`` runs the queries for one service, and ``cached_service`` encodes its instances.
-- ``blocking_queries`` implements long polling on the topics in ``topics`` and ``table_topics``.
-- ``state`` holds the caches and the topics.
+Terms:
+
+- A *node* is Consul's term for a machine. Consul's services are Waypost's instances, and its
+  datacenters are Waypost's sites.
+- A *form* is the struct into which a request's body is decoded.
+- An *entry* is one instance in the response of ``health/service`` or ``catalog/service``.
+- A *blocking query* is a request that waits until its data changes. A *topic* stands for that data:
+  it has an index that grows with each change, and wakes the waiting queries.
+- A check's *parent* is the instance or the node to which the check belongs.
 
 The behavior follows Consul 1.16, as defined by its HTTP API documentation and its source code (MPL
 2.0). Error messages that Consul also sends are copied verbatim, because clients match on them.

@@ -1,9 +1,9 @@
 """Emulate the Consul agent that a request to ``/v1/agent`` talks to.
 
-In Consul, each machine (a *node*) runs an agent, and a service id is unique only within that node.
-In Waypost, the registry server answers these requests for all machines. For each request, an
-``Agent`` works out which node the client means, and looks up the services and checks on that node.
-The handlers that use it are in ``agent_reads``, ``agent_services`` and ``agent_checks``.
+In Consul, each node runs an agent, and a service id is unique only within that node. In Waypost,
+the registry server answers these requests for all machines. For each request, an ``Agent`` works
+out which node the client means, and looks up the services and checks on that node. The handlers
+that use it are in ``agent_reads``, ``agent_services`` and ``agent_checks``.
 
 The permission checks (``is_allowed``, ``is_nomad_of``, ``may_change``) take no client argument.
 They apply to the client of the current request, whose identity is in a context variable.

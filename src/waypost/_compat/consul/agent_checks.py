@@ -2,8 +2,8 @@
 
 Two kinds of agent appear here:
 
-- ``agent`` is the Consul agent that this server emulates for the machine (in Consul's terms, the
-  node) that the request refers to. Every request has one.
+- ``agent`` is the Consul agent that this server emulates for the node that the request refers to.
+  Every request has one.
 - ``call.forwarding_agent`` is a Waypost agent, an optional process on the client's machine that has
   forwarded the request. It is None if the client has connected directly.
 

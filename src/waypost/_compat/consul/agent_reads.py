@@ -1,8 +1,5 @@
 """Handlers for the read endpoints under ``/v1/agent`` and ``/v1/status``.
 
-Every server emulates the Consul agents of all machines. ``Agent(call)`` is the agent of the machine
-(in Consul's terms, the node) that a request refers to.
-
 Clients with different tokens can register the same id on one node. Most clients then see all of
 those entries, but Nomad must see only the *original*, the one to which it most likely gave that id.
 """

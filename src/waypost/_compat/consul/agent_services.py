@@ -1,13 +1,9 @@
-"""Handlers for the endpoints under ``/v1/agent`` that change a service or the node.
+"""Handlers for the endpoints under ``/v1/agent`` that change a service or the node, or remove it.
 
-Every server emulates the Consul agents of all machines. ``Agent(call)`` is the agent of the machine
-(in Consul's terms, the node) that a request refers to. A service is written in a single log entry
-together with its node and its checks.
+A service is written in a single log entry together with its node and its checks.
 
 A Nomad client with the ``nomad`` grant may remove the services of the jobs on its machine, and may
 register them again. ``with_job_permission`` and ``acting_as_job`` give it those permissions.
-
-Handlers for ``/v1/agent/leave`` and ``/v1/agent/force-leave``.
 """
 
 from collections.abc import Mapping

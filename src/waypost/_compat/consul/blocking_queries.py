@@ -24,7 +24,7 @@ Timed indexes are at least ``TIMED``, and a query never waits for the node to re
 
 Waking a query only queues it, and it checks its topic in a later time slice (see ``scheduler``).
 
-The topics are implemented in ``topics`` and ``table_topics``.
+The topics are implemented in ``topics``.
 
 Source: Consul's documentation of blocking queries, and ``agent/blockingquery``.
 """

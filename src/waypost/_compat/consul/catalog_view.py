@@ -1,7 +1,6 @@
 """Render the instances of a service in Consul's JSON format, each with its node and its checks.
 
-An *entry* is one instance in the response of ``health/service`` or ``catalog/service``. Its parts
-are rendered by ``node_view``, ``service_view`` and ``check_view``.
+The parts of an entry are rendered by ``node_view``, ``service_view`` and ``check_view``.
 
 The built-in service ``consul`` (``OWN_SERVICE``) has no records in the catalog. Its instances are
 the registry servers.

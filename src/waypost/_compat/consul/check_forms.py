@@ -1,8 +1,7 @@
 """Convert between Consul's definitions of health checks and Waypost's checks.
 
-The module ``bodies`` decodes a request into a ``CheckForm``, whose field names are Consul's names
-in lowercase. ``read_check`` and ``reported_check`` convert the form to a ``Check``.
-``definition_of`` and ``external_of`` convert a ``Check`` back for a response.
+``read_check`` and ``reported_check`` convert a ``CheckForm`` to a ``Check``. ``definition_of`` and
+``external_of`` convert a ``Check`` back for a response.
 """
 
 from contextlib import suppress

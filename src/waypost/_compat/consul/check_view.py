@@ -9,10 +9,9 @@ Consul clients judge an instance only by its checks and those of its node (its m
   connection to its provider.
 - ``_service_maintenance:ID`` replaces ``waypost:ID`` while the instance is draining.
 
-A stored check is *silent* if it is critical only because no renewal, connection or response has
-arrived. Such a check, or a broken connection, makes an instance *suspect*. Waypost still sends
-calls to a suspect instance that no healthy one can replace, which is called a *fallback*. Consul
-clients would drop it if a check failed, so a fallback and its silent checks are shown as passing.
+Waypost still sends calls to a suspect instance that no healthy one can replace, which is called a
+*fallback*. Consul clients would drop it if a check failed, so a fallback and its silent checks are
+shown as passing.
 """
 
 from typing import Any, Final

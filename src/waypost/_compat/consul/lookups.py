@@ -5,23 +5,19 @@ versions. These two endpoints therefore omit the instances that should get no ca
 weights of the others. The other endpoints do neither, because providers such as Nomad and Spring
 read their own registrations from them.
 
-A lookup has three steps:
+A handler first calls ``read_service``, which waits as the query demands and finds the sites to read
+from. It then passes the result to ``reply_with_entries``, with a function that builds the body in
+three steps:
 
 1. Select the instances that match the query.
-2. Compute an *offer* for each of them, which says whether it is listed and with which weight. An
+2. Compute an offer for each of them, which says whether it is listed and with which weight. An
    offer depends on the other selected instances (see ``_protocol.routing.offers``).
-3. Encode each instance's *entry*, its element of the JSON array, according to its offer.
+3. Encode each instance's entry according to its offer.
 
-Encode the instances of a service through the shared cache, ``registry.reads.encodings``.
-
-Consul's formats show more than an instance's row: its checks, its node, and whether it is a
-fallback. This module builds the cache key from all of that. Whatever the views (``catalog_view``)
-begin to read from the catalog must be added to ``CachedService.encode``.
-
-Run a query for one service, whose instances may be at this site or at others.
-
-A handler first calls ``read_service``, which waits as the query demands and finds the sites to read
-from. It then passes the result to ``reply_with_entries``, with a function that builds the body.
+The entries are kept in the shared cache of encodings. Consul's formats show more than an instance's
+row: its checks, its node, and whether it is a fallback. The cache key is built from all of that.
+Whatever the views (``catalog_view``) begin to read from the catalog must be added to
+``CachedService.encode``.
 """
 
 from collections.abc import Callable, Hashable, Mapping

@@ -1,4 +1,4 @@
-"""Render nodes in Consul's JSON format. A *node* is Consul's term for a machine.
+"""Render nodes in Consul's JSON format.
 
 There are three kinds of node:
 

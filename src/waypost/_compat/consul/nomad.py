@@ -6,7 +6,7 @@ service. Three things then need special rules:
 
 1. Nomad removes the service and changes its checks with Nomad's own token, which has no permission
    for that service. ``with_job_permission`` gives it the permission for one write.
-2. When a task restarts, Nomad removes the service and registers it again with Nomad's own token.
+2. When a task restarts, Nomad 1.11.3 removes the service and registers it again with its own token.
    ``acting_as_job`` attributes that registration to the job.
 3. Nomad finds services and checks by id. Another tenant on the machine could register a *copy* with
    the same id, for example a failing check that makes Nomad restart the job's task. Nomad therefore

@@ -1,7 +1,6 @@
 """Validate Consul's service definitions, and convert them to Waypost's instances.
 
-The module ``bodies`` decodes a request into a ``ServiceForm``, whose field names are Consul's names
-in lowercase. ``validate_service_form`` turns the form into a ``WantedService``, which builds the
+``validate_service_form`` turns a ``ServiceForm`` into a ``WantedService``, which builds the
 ``Instance`` once the node and the instance id are known.
 """
 

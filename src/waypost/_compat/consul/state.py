@@ -1,9 +1,4 @@
-"""Caches, indexes and blocking-query topics that the Consul handlers share.
-
-A *blocking query* is a request that waits until its data changes. A *topic* stands for that data:
-it has an index that grows with each change, and wakes the waiting queries. Consul's datacenters are
-Waypost's sites.
-"""
+"""Caches, indexes and blocking-query topics that the Consul handlers share."""
 
 import copy
 from collections.abc import Hashable, Iterable

@@ -1,14 +1,12 @@
-"""The topics of the blocking queries for one service, for keys, for lock sessions and for events.
+"""The topics of the blocking queries: services, keys, lock sessions, events and tables.
 
-A topic is the data that a blocking query waits on. Each class implements the protocol
-``blocking_queries.Topic``: ``index`` returns the index for a response, ``has_changed`` compares the
-data with a client's index, and ``watch`` wakes the query after a change.
+Each class implements the protocol ``blocking_queries.Topic``: ``index`` returns the index for a
+response, ``has_changed`` compares the data with a client's index, and ``watch`` wakes the query
+after a change.
 
-The topics of the blocking queries that list something from all services.
-
-A topic is the data that a blocking query waits on (see ``blocking_queries.Topic``). A ``Table``
-wakes its queries after a change to any instance. A ``DigestTable`` wakes them only if the change
-affects the property that they list, such as the tags.
+A ``Table`` lists something from all services, and wakes its queries after a change to any instance.
+A ``DigestTable`` wakes them only if the change affects the property that they list, such as the
+tags.
 """
 
 import asyncio

@@ -1,9 +1,15 @@
 """The Netflix Eureka REST API, in JSON and XML.
 
-``app`` has the routes and handlers. ``catalog_view`` builds the responses to reads, using
-``application_view``, ``delta`` and ``encoding``. ``xml`` is the XML codec. The format of a single
-instance is defined in ``bodies``, and ``instances`` and ``statuses`` translate it for Waypost.
-``view_selector`` chooses a client's catalog view, and ``status_overrides`` overrides statuses.
+``app`` has the routes and handlers. For a registration, ``encoding`` reads the body, ``bodies``
+parses it as an ``InstanceInfo``, and ``instances`` and ``statuses`` translate that for Waypost. For
+a read, ``catalog_view`` assembles the response from one cached ``application_view`` per service.
+
+Terms:
+
+- An *application* is Eureka's term for a service, and its *regions* are Waypost's sites.
+- An instance reports its own status. An *override* replaces that status, and is usually set by an
+  operator.
+- A *delta* is the response that lists the changes of the last three minutes.
 """
 
 from waypost._extensions import Extension

@@ -5,23 +5,18 @@ and ``/eureka/v2``, with or without a trailing slash. Clients depend on Eureka's
 registration returns 204 with no body, a heartbeat returns 404 if the client must register again,
 and the response is XML unless the client accepts JSON.
 
-An instance reports its own status, for which ``PUT …/status`` can set an *override* (see
-``status_overrides``).
-
 A client's ``lastDirtyTimestamp`` ("dirty" below) is the time at which its instance last changed.
 
-Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
+``PUT …/status`` sets an override, and ``DELETE …/status`` removes it. An override is stored in one
+of two ways:
 
-Set, remove and preserve the override of a Eureka instance's status.
-
-An instance reports its own status when it registers. ``PUT …/status`` sets an *override* for that
-status, and ``DELETE …/status`` removes it. An override is stored in one of two ways:
-
-- If an operator sets OUT_OF_SERVICE or DOWN, the instance enters *maintenance*. The catalog retains
+- If an operator sets OUT_OF_SERVICE or DOWN, the instance enters maintenance. The catalog retains
   maintenance by itself, even when the instance restarts. It ends when the override is removed, or
   is set to a status that does not disable the instance.
 - Any other override is stored with the instance's health (see ``statuses``). A registration
   replaces the health, so it must copy the override with ``override_to_keep``.
+
+Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
 
 import re

@@ -2,8 +2,8 @@
 
 Eureka consumers call every instance that is ``UP``, so the status must express Waypost's routing:
 
-- A *suspect* instance is one that may have failed. It is shown as ``DOWN`` if its service has
-  healthy instances, and otherwise as ``UP``.
+- A suspect instance is shown as ``DOWN`` if its service has healthy instances, and otherwise as
+  ``UP``.
 - A *spare* is a healthy instance that gets no calls because of a traffic split. It is shown as
   ``UNKNOWN``, because a Spring provider reports its listed status as its own health, and ``DOWN``
   or ``OUT_OF_SERVICE`` would fail its liveness probe.
@@ -11,9 +11,7 @@ Eureka consumers call every instance that is ``UP``, so the status must express 
 The encoded instances are kept in the shared cache, ``registry.reads.encodings``. Changing one
 instance out of 10,000 only requires encoding that instance.
 
-Apply a default namespace to virtual IP (VIP) addresses.
-
-In Eureka, a VIP address is a name by which clients look up instances. It is usually the
+A *VIP address* (virtual IP) is a name by which clients look up instances. It is usually the
 application's name, and an instance can have several, separated by commas. Like a service name, an
 address is stored with its namespace. The grants then apply to it, and a client in another namespace
 cannot mistake it for its own.

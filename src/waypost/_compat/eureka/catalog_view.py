@@ -1,28 +1,24 @@
 """Build and cache the responses to Eureka's read requests.
 
-Every 30 seconds, each client fetches either the full registry or a *delta*, which lists the changes
-of the last three minutes. Responses are therefore assembled from one cached ``ApplicationView`` per
-service, and long computations yield to the event loop.
+Every 30 seconds, each client fetches either the full registry or a delta. Responses are therefore
+assembled from one cached ``ApplicationView`` per service, and long computations yield to the event
+loop.
 
 Both responses contain a *hash code*, which counts the instances in each status across all
 applications. After applying a delta, a client computes its own hash code and fetches the full
 registry if the two differ. If the history is too short for a delta, the delta lists every instance
 as added, and the hash code makes the client detect any deletions.
 
-Select the instances of a delta, the Eureka response that lists the recent changes.
-
 A delta is built from the catalog's history. Two kinds of instances change their status without an
 entry in the history, and are added as modified:
 
-- The status of a suspect instance, which may have failed, depends on the other instances of its
-  service. It is reported whenever any instance of that service changes.
+- The status of a suspect instance depends on the other instances of its service. It is reported
+  whenever any instance of that service changes.
 - A traffic split can change the status of any instance. All instances of a service are reported
   until its ``ApplicationView.list_all_until_ms``.
 
-Choose the ``CatalogView`` that answers a Eureka client's read request.
-
-A view depends on the client's permissions, on its namespace, and on the other sites that it asks
-for, which Eureka calls *regions*. Each view caches its responses, so clients should share views.
+A ``CatalogView`` depends on the client's permissions, on its namespace, and on the regions that it
+asks for. Each view caches its responses, so clients should share views.
 """
 
 from collections import Counter

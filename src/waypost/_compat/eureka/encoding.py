@@ -1,10 +1,8 @@
-"""Encode the bodies of Eureka responses in JSON or XML, and compress them.
+"""Decode and encode the bodies of Eureka's messages, which are JSON or XML and may be compressed.
 
 A full response is an ``applications`` element. It contains one ``application`` per service, which
 contains one ``instance`` per instance. Each level is assembled from the bytes of the level below,
 so that those bytes can be cached. Large results are lists of chunks, to avoid copying them at once.
-
-Read the instance in a registration request, which is JSON or XML and may be compressed.
 """
 
 import asyncio

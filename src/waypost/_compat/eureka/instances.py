@@ -14,8 +14,7 @@ Eureka has a plain and a secure (TLS) port, each with an ``enabled`` flag. The p
 the instance's main port, unless only the secure port is enabled. An enabled secure port also
 becomes the named port ``secure``.
 
-The *facts* of an instance are well-known fields such as its version, zone and weight, which Eureka
-clients keep in the metadata (see ``_compat.facts``).
+Eureka clients keep an instance's facts in the metadata (see ``_compat.facts``).
 """
 
 from typing import Final

@@ -1,7 +1,6 @@
 """Convert between Eureka's statuses and Waypost's health.
 
-A Eureka instance has two statuses: the one that it reports itself, and an optional *override*,
-which is usually set by an operator. The override ``UNKNOWN`` means that there is none.
+The override ``UNKNOWN`` means that there is none.
 
 Waypost stores a health, a reason for people and a cause for programs. The override is kept in the
 latter two, such as ``override: DOWN`` and ``eureka_override_down``. A drain from any API is shown

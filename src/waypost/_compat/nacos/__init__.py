@@ -1,8 +1,19 @@
 """The Nacos API: naming over gRPC and HTTP, plus the configuration service that Dubbo needs.
 
-``catalog_view`` and ``host_list`` implement reads, and ``registrations`` implements writes. ``app``
-exposes them over HTTP. ``server`` exposes them over gRPC, with one ``connected_client`` per
-connection. Names and instances are translated by ``names`` and ``instances``.
+HTTP requests arrive in ``app``. gRPC requests arrive through ``server`` and ``grpc_connection`` in
+one ``connected_client`` per connection, whose ``client_instances`` orders its writes. Both APIs
+write through ``registrations``, and translate with ``names`` and ``instances``. Both read a
+service's cached ``host_list`` from ``catalog_view``. After a change, ``subscriptions`` pushes that
+list to the subscribers.
+
+Terms:
+
+- A *host* is Nacos's term for an instance, and a *host list* has all hosts of one service.
+- A *push* is a message that the server sends to a subscriber after a change.
+- A Nacos name maps to a *hashed* Waypost service name, such as ``orders-3f9a2c71``. Most also map
+  to a *plain* one, such as ``orders`` (see ``names``).
+- Several Nacos names can have the same plain name, for example ``orders`` and ``Orders``. The first
+  to register there is its *claimant*, and the others use their hashed names.
 """
 
 from waypost._extensions import Extension

@@ -1,11 +1,9 @@
 """The Nacos HTTP API: its routes, and the handlers for instances and logins.
 
 Version 1 responds with ``ok`` or plain JSON. Versions 2 and 3 wrap the same data in an envelope
-with a result code. Nacos calls an instance a *host*.
+with a result code.
 
 Source: the "Open API" (1.x, 2.x) and "Client API" (3.x) documentation at nacos.io.
-
-Encode a JSON response that contains one long array, without copying the array in one step.
 """
 
 from collections.abc import Awaitable, Callable

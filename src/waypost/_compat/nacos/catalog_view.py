@@ -1,7 +1,6 @@
 """Look up host lists and service names for Nacos clients, and check the clients' permissions.
 
-Nacos calls an instance a *host*. All clients that may see the same hosts share one ``HostList``,
-which caches the encoded responses.
+All clients that may see the same hosts share one ``HostList``, which caches the encoded responses.
 """
 
 import math

@@ -1,27 +1,18 @@
 """Register and deregister the instances of one Nacos gRPC connection.
 
-Nacos calls an instance a *host*. Ephemeral instances belong to a registry *session*, and are
-removed when it ends. A connection opens one session for each principal that registers one.
+Ephemeral instances belong to a registry session, and are removed when it ends. A connection opens
+one session for each principal that registers one.
 
 A registration takes one of two paths. The *fast path* submits ("offers") a simple registration
 directly to the log, without an asyncio task, which would double its cost. Every other write takes
-the *slow path*, where it waits for its turn in the connection's ``WriteQueue``.
+the *slow path*, because it has to read the catalog first. Writes are applied in the order of their
+arrival. The log preserves the order of offers. A slow write waits in the connection's
+``WriteQueue`` until all earlier writes have been applied, and later writes wait behind it.
 
-If another connection registers the same host, that connection takes over the record. This one then
-keeps the instance on ``Standby``, and registers it again if the record is removed or is suspect.
-
-Restore an instance when another connection replaces it and later deregisters it.
-
-Several connections can register the same address, for example workers that share a port, or the old
-and the new process during a restart. Nacos stores a separate instance for each connection. Waypost
-stores one record, which belongs to the most recent connection. The other connections remain on
-standby and register the instance again when that record is removed or becomes suspect.
-
-Apply one connection's registrations and deregistrations in the order they arrive.
-
-Most registrations are submitted to the replicated log immediately, which preserves their order.
-Such a write is called an *offer*. Any other write has to read the catalog first. It is queued until
-all earlier writes have been applied, and later writes are queued behind it.
+If another connection registers the same host, that connection takes over the record. That happens
+with workers that share a port, or with the old and the new process during a restart. Nacos stores a
+separate instance for each connection, but Waypost stores one record. The other connections keep the
+instance on ``Standby``, and register it again if the record is removed or becomes suspect.
 """
 
 import asyncio

@@ -3,10 +3,9 @@
 Clients delete their local copy of a configuration when they receive a 404. That status is therefore
 only sent after a quorum has confirmed that the configuration does not exist.
 
-Serve the long polls with which Nacos HTTP clients wait for changes to configurations.
-
-Nacos calls such a request a *listener*. It lists configurations, each with the MD5 hash of the
-client's copy. The response names those whose content differs, or is empty after a timeout.
+A *listener* is a long poll with which a client waits for changes. It lists configurations, each
+with the MD5 hash of the client's copy. The response names those whose content differs, or is empty
+after a timeout.
 """
 
 import asyncio

@@ -6,16 +6,18 @@ status in the trailers.
 The grpcio server is not used for two reasons. It hides the underlying connection, to which Nacos
 sessions are tied. It also needs nine times the CPU time and three times the memory.
 
+``_net/http/h2_server`` is not used either. This module needs no object per call, and schedules the
+parsing of each chunk under the client's account.
+
 If a client does not read its responses, its further requests are buffered, up to a limit, instead
 of being processed.
 
+The data of all connections is processed in batches, one stage at a time: parsing, handling and
+sending. Running one stage for many connections in a row keeps that stage's code in the CPU cache,
+whereas a system call after every request would evict the code. Under load, batching saves about a
+third of the CPU time.
+
 Source: ``doc/PROTOCOL-HTTP2.md`` in the gRPC repository.
-
-Process the data of all Nacos gRPC connections in batches, one stage at a time.
-
-The stages are parsing, handling and sending. Running one stage for many connections in a row keeps
-that stage's code in the CPU cache, whereas a system call after every request would evict the code.
-Under load, batching saves about a third of the CPU time.
 """
 
 import asyncio

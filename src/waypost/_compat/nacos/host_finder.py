@@ -1,12 +1,7 @@
 """Find the records of Nacos hosts in the catalog, and the service to which a new host belongs.
 
-Nacos calls an instance a *host*. A Nacos name maps to two Waypost services: ``name.plain``, such as
-``orders``, and ``name.hashed``, such as ``orders-3f9a2c71``. Several Nacos names can have the same
-plain name, for example ``orders`` and ``Orders``. The first to register there *claims* it, and the
-others use their hashed names.
-
-The catalog stores each record as an encoded *row*. To save time, the code below searches a row for
-the bytes of a value before decoding it.
+To save time, the code below searches a record's encoded row for the bytes of a value before
+decoding it.
 """
 
 from collections.abc import Iterable

@@ -1,10 +1,8 @@
-"""The cached list of one Nacos service's instances, which Nacos calls hosts.
+"""The cached host lists of Nacos services, and the limit on their memory.
 
 Clients always receive the complete host list of a service, either in the response to a query or in
-a *push*, which the server sends to subscribers after a change. The list is encoded once for all
-clients, and after a change only the affected hosts are encoded again.
-
-Limit the memory that the cached host lists of Nacos services use.
+a push. The list is encoded once for all clients, and after a change only the affected hosts are
+encoded again.
 """
 
 import asyncio

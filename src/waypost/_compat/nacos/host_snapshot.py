@@ -1,20 +1,16 @@
-"""Encode the instances of one Nacos service, which Nacos calls hosts.
+"""Encode the hosts of one Nacos service.
 
-The catalog stores each instance as an encoded *row*. A row becomes a host in three steps:
+An instance's encoded row in the catalog becomes a host in three steps:
 
 1. The row is reduced to a ``Candidate``, which has the fields that routing needs.
 2. The service's routing rule gives each candidate an ``Offer``, which says whether the host is
    listed and with which weight.
-3. The row and its offer are encoded as an ``EncodedHost``.
+3. The row and its offer are encoded as an ``EncodedHost``. Draining instances are omitted, just as
+   Nacos omits disabled instances.
 
 The results of steps 1 and 3 are kept in the shared cache, ``registry.reads.encodings``.
 
 The functions here are generators (``Steps``), which yield whenever other tasks may run.
-
-Encode one instance, which Nacos calls a host, for the host list of its service.
-
-The host is shown as the service's routing rule requires, which the instance's ``Offer`` describes.
-Draining instances are omitted, just as Nacos omits disabled instances.
 """
 
 from typing import NamedTuple

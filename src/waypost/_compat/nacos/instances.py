@@ -1,4 +1,4 @@
-"""Convert between Waypost instances and Nacos instances, which Nacos also calls hosts.
+"""Convert between Waypost instances and Nacos hosts.
 
 A cluster other than ``DEFAULT`` becomes the zone. A disabled host is draining, and an unhealthy
 host is critical.
@@ -7,8 +7,7 @@ Some details of a host have no field in an instance, such as the brackets around
 a port of 0. ``instance_of`` records them under reserved metadata keys, from which ``host_of``
 restores them.
 
-The *facts* of an instance are well-known fields such as its version and zone, which Nacos clients
-keep in the metadata (see ``_compat.facts``).
+Nacos clients keep an instance's facts in the metadata (see ``_compat.facts``).
 """
 
 import re

@@ -1,13 +1,11 @@
-"""Issue and verify the login tokens that Nacos clients send with each request.
+"""Issue and verify the login tokens of Nacos clients, and apply the limits of their identities.
 
 A client exchanges its access token for a login token. HTTP clients put the login token in the URL,
 so it expires after a few minutes and no other API accepts it. It contains an identity name and an
 expiry time, and is signed with the cluster secret and the hash of the access token. Any node can
 therefore verify it without storing state, and revoking the access token also invalidates it.
 
-Authenticate the requests of one Nacos gRPC connection, and apply the clients' limits.
-
-Each request carries its own login token, so several identities can use one connection. The
+Each gRPC request carries its own login token, so several identities can use one connection. The
 connection counts once toward the connection limit of each of them.
 
 Buffered bytes are harder to attribute, because they are read before their token is known. They

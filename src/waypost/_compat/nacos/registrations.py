@@ -1,19 +1,17 @@
 """Register and deregister Nacos hosts, for both the gRPC and the HTTP API.
 
-Nacos calls an instance a *host*. There are three kinds:
+There are three kinds of hosts:
 
 - An ephemeral host that was registered over gRPC belongs to the session of its connection.
 - An ephemeral host that was registered over HTTP has a lease, which heartbeats renew.
 - A persistent host remains until it is deregistered. The registry probes its port, as Nacos does.
 
-Each Nacos name has a *hashed* Waypost service name, such as ``orders-3f9a2c71``. Most also have a
-*plain* one, such as ``orders``. Otherwise, ``name.plain`` is "". Several Nacos names can have the
-same plain name. The first to register there *claims* it, and the others use their hashed names.
-``HostFinder.service_of`` makes that choice, and returns "" while there is no claimant yet.
+``name.plain`` is "" if a Nacos name has no plain name. ``HostFinder.service_of`` chooses between
+the plain and the hashed name, and returns "" while the plain name has no claimant.
 
-A host that a client registers as disabled is *draining*, with the cause "nacos_disabled". The
-catalog does not end a drain when the same instance registers again, so enabling such a host takes
-an additional ``SetHealth`` command.
+A host that a client registers as disabled is draining, with the cause "nacos_disabled". The catalog
+does not end a drain when the same instance registers again, so enabling such a host takes an
+additional ``SetHealth`` command.
 """
 
 import contextlib

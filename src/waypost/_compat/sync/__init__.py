@@ -1,14 +1,21 @@
 """Continuously replicate service instances from one registry to another.
 
-An instance that a sync has written to the target registry is called a *copy*, and the instance in
-the source registry is its *original*.
+``loop`` opens a backend for the source and for the target registry. ``backends`` has a module for
+each type of registry, which keeps a current view of it as ``entries``. After a change in either
+view, ``reconciler`` compares the two without I/O and plans the steps, and the target's backend
+carries them out.
 
-``reconciler`` contains the pure logic that decides which writes are needed. It uses
-``wanted_copies``, ``recent_writes``, ``disappearances`` and ``spellings``. ``loop`` and ``one_way``
-run that logic against two backends, and ``backends`` has a module for each type of registry.
+Terms:
 
-A sync stores no state of its own. The metadata of each copy names the registry that it came from,
-so a restarted sync can identify the instances that it wrote earlier.
+- A *copy* is an instance that a sync has written. An *original* is one that a provider has
+  registered itself, and a copy's original is the instance in the source registry.
+- A copy's *path* lists the registries that it came through, starting with its *origin*, in which it
+  was first registered.
+- An instance has *migrated* if its provider now registers it in the target instead of in the
+  source.
+
+A sync stores no state of its own. The metadata of each copy has its path, so a restarted sync can
+identify the instances that it wrote earlier.
 """
 
 from waypost._extensions import Command, Extension

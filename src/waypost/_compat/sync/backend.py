@@ -1,8 +1,4 @@
-"""Define the interface that a sync uses to read and write the instances in a registry.
-
-A sync replicates instances from a source registry to a target registry. An instance that it has
-written is a *copy*, and an instance that a provider has registered itself is an *original*.
-"""
+"""Define the interface that a sync uses to read and write the instances in a registry."""
 
 import asyncio
 import importlib

@@ -1,10 +1,8 @@
-"""Represent service instances independently of the type of registry that stores them.
+"""The entries of any type of registry, and the steps that the reconciler plans for them.
 
-An instance that a sync has written is called a *copy*. Its metadata contains a marker that lists
-the registries it has passed through, like the AS path in BGP (RFC 4271, section 9.1.2). An instance
-is never synced to a registry that is already in this list, so syncs cannot form a loop.
-
-Define the steps that the reconciler plans and that the backends carry out.
+A copy's metadata contains a marker with its path, like the AS path in BGP (RFC 4271, section
+9.1.2). An instance is never synced to a registry that is already in this path, so syncs cannot form
+a loop.
 """
 
 import hashlib

@@ -1,11 +1,7 @@
 """Run the main loop of a sync, which watches both registries and writes the differences.
 
-An instance that the sync has written is called a *copy*. Nothing is written while either registry
-is unreachable, so the existing copies remain unchanged.
-
-Run one direction of a sync: compare two registries, and write the differences to the target.
-
-Connect a sync's backend for a single operation, and handle the failures of its connection.
+Each direction of a sync compares the two registries, and writes to its own target. Nothing is
+written while either registry is unreachable, so the existing copies remain unchanged.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
 """Track a sync's writes until the target registry shows them, so that none is repeated too soon.
 
-A *copy* is an instance that the sync has written to the target registry. A write of a copy has one
-of three outcomes:
+A write of a copy has one of three outcomes:
 
 - The target accepts the write and shows it a little later. Until then, the reconciler assumes that
   the write has taken effect.

@@ -3,10 +3,6 @@
 The reconciler compares the current state of both registries instead of replaying events, so a
 missed event does no harm. It does not read the clock or perform I/O.
 
-An instance that the sync has written to the target is a *copy* of an *original* in the source. A
-copy's *path* lists the registries that the instance came through, starting with its origin. An
-instance has *migrated* if its provider now registers it in the target instead of in the source.
-
 A comparison has three phases:
 
 1. Read each changed service from both registries into a ``_ServiceState``.
@@ -20,17 +16,9 @@ Invariants:
 - The reconciler only modifies instances that were synced from its own source registry.
 - It never syncs an instance to a registry that the instance has already passed through.
 
-Remember how the target registry of a sync spells the name of each service.
-
 Waypost's service names are case-insensitive, but some registries treat ``orderService`` and
 ``orderservice`` as different services. The sync must write its copies under the spelling that the
 consumers in the target registry look up.
-
-Decide which copies of the source's instances the target registry of a sync should contain.
-
-An instance that the sync writes to the target is a *copy* of an *original* in the source. A copy's
-*path* lists the registries that the instance came through, starting with the one in which it was
-first registered.
 
 ``prepare_copy`` converts one original to the target's format. ``select_wanted`` then leaves out
 the copies that would collide with each other or with the target's other entries.

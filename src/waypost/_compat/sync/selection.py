@@ -1,7 +1,4 @@
-"""Select the services that a sync covers, and warn about copies that the sync leaves out.
-
-A *copy* is an instance that a sync has written to a registry.
-"""
+"""Select the services that a sync covers, and warn about copies that the sync leaves out."""
 
 import logging
 from collections.abc import Iterable, Sequence

@@ -1,9 +1,8 @@
 """Count Envoy's attempts and calls from the entries of its access log service (ALS).
 
-A *call* is a request that Envoy receives, and an *attempt* is one try of it at one instance. Envoy
-logs an entry at the end of each call, at the end of each attempt, and periodically for each open
-attempt. The counts go into ``tally``, by instance, status and latency bucket. The status "" is a
-success, and the markers ``FAILED`` and ``OVERDUE`` can replace the bucket.
+Envoy logs an entry at the end of each call, at the end of each attempt, and periodically for each
+open attempt. The counts go into ``tally``, by instance, status and latency bucket. The status "" is
+a success, and the markers ``FAILED`` and ``OVERDUE`` can replace the bucket.
 
 Four cases need more than one entry:
 
@@ -11,32 +10,20 @@ Four cases need more than one entry:
 - An *open stream* is a response that has begun successfully and is still open. Its first periodic
   entry counts it as a success. If it then fails, ``tally.revise`` replaces that success with a
   failure. A stream that has lasted for ``STREAM_S`` is *old*, and is a success however it ends.
-- An *abandoned* attempt is one that Envoy stopped waiting for, and its entry does not say why.
-  ``AbandonedAttempts`` collects these attempts, and decides which of them have timed out.
+- An *abandoned* attempt is one that Envoy stopped waiting for, because the call timed out or the
+  caller left. Only the call's entry reports a timeout, so ``AbandonedAttempts`` collects both kinds
+  of entry for the period of a report, and then matches them by their instance.
 - A WebSocket's attempt counts as a success, because Envoy logs the same flag for a normal close and
   for a dropped connection. It becomes a failure if the call's entry shows that the instance has
   sent nothing, not even a close frame.
 
-``access_log_entries`` interprets the two parts of an entry, ``common`` and ``response``. The
-*cause* of an entry is the failure that Envoy itself has noticed, such as a reset, or "" if none.
-
-See Envoy's ``als.proto`` and ``accesslog.proto``.
-
-Find out which of the attempts that Envoy has abandoned were timeouts.
-
-An *attempt* is one try of a call at one instance. It is *abandoned* if Envoy stopped waiting for
-it, either because the call timed out or because the caller left. The attempt's entry in the access
-log does not say which. Only the call's entry reports a timeout, so the two kinds of entry are
-collected for the period of a report, and are then matched by their instance.
-
-Interpret the fields of one entry in Envoy's access log.
-
-``common`` and ``response`` are the entry's ``AccessLogCommon`` and ``HTTPResponseProperties``
-messages (see Envoy's ``accesslog.proto``). Two strings describe the outcome of a request, and both
-are "" for a success:
+``common`` and ``response`` are an entry's ``AccessLogCommon`` and ``HTTPResponseProperties``
+messages. Two strings describe the outcome of a request, and both are "" for a success:
 
 - The *cause* is the reason that Envoy's response flags give for an abnormal end, such as a timeout.
 - The *status* is the error in the response's HTTP or gRPC status.
+
+See Envoy's ``als.proto`` and ``accesslog.proto``.
 """
 
 from collections import Counter

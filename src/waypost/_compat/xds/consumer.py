@@ -4,11 +4,8 @@ A client consumes the services whose endpoints it requests and is allowed to see
 know its consumers for three purposes:
 
 - The dependency graph shows who calls each service.
-- The drain of an instance waits for a *receipt* from each consumer, which confirms that the
-  consumer has accepted the new endpoints.
+- The drain of an instance waits for a receipt from each consumer.
 - The access log records the requests that were denied.
-
-What the xDS server knows about a client once it has authenticated the client's stream.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,6 @@
 """Queue the names of the xDS resources that may have changed since they were last sent.
 
-Such a name is *dirty*. Looking up thousands of resources at once would block the event loop, so the
-names are handed out in small *steps*. A *pass* is a series of steps that ends when no name is left.
+A *pass* is a series of steps that ends when no name is left.
 
 A ``dict[str, None]`` serves as a set that keeps its order.
 """

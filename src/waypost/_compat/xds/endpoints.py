@@ -1,6 +1,5 @@
 """Convert the instances of a service to weighted xDS endpoints and localities.
 
-In xDS, a *locality* is a weighted group of endpoints, named by a region, a zone and a sub-zone.
 Envoy balances by endpoint weight, but gRPC's round robin only honors locality weights. Instances
 with the same zone and weight therefore form one locality, whose weight is the sum of theirs.
 Picking a locality by weight and then an endpoint in turn gives the right distribution in both

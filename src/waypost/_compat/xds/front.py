@@ -1,6 +1,6 @@
 """Accept xDS connections, and relay their plaintext to the gRPC server over loopback.
 
-The TLS port of a node and the port of an agent need more than Python's gRPC server offers:
+The TLS port of a node and the port of an agent need more than the server of grpcio 1.74 offers:
 
 - It cannot count connections by their address, or report why one has ended.
 - It either requires a client certificate or never requests one. Certificates have to be optional,

@@ -1,7 +1,4 @@
-"""The size limit of the xDS API.
-
-Limit the number and the length of the resource names that an xDS client subscribes to.
-"""
+"""Limit the size of an xDS request, and the number and length of the names in a subscription."""
 
 from collections.abc import Collection
 from typing import Final

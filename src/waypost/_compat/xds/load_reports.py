@@ -1,7 +1,7 @@
 """Count the calls of a proxyless gRPC client from its load reports (LRS).
 
-A client reports its successes and errors for each *locality*, which is a group of endpoints whose
-name includes their version. The reports are coarse:
+A client reports its successes and errors for each locality, whose name includes the version of its
+endpoints. The reports are coarse:
 
 - They have no instance, latency or status. Every status other than OK is an error.
 - They do not distinguish a call from its attempts, so each retry counts as another call.

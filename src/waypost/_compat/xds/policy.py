@@ -1,7 +1,7 @@
-"""Build the policy fields of xDS clusters: balancing, ejection, protocols and limits.
+"""Convert a service's call settings to the policy fields of its xDS clusters and routes.
 
-To *eject* an instance is to stop calling it for a while because it fails, which xDS calls outlier
-detection. ``route_policy`` builds the timeouts and retries, which belong to the routes.
+A cluster has the balancing, the ejection (which xDS calls outlier detection), the protocols and the
+limits. A route has the timeouts, retries and hash keys.
 
 The settings imitate Waypost's Python client, as far as an xDS client can apply them safely. The
 settings for Envoy do not depend on the instances, because Envoy drains the connections of a cluster
@@ -11,13 +11,10 @@ A client rejects a whole response if it cannot accept one field. grpc-go and grp
 fields that Envoy needs, so proxyless gRPC clients have their own routes and clusters. No resource
 names a file or a secret, which a client might lack.
 
-See gRFC A32 (limits), A42 (ring hash) and A50 (outliers), and Envoy's v3 API.
-
-Convert a service's call settings to the timeouts, retries and hash keys of its routes.
-
 If xDS cannot express a setting exactly, a route errs toward fewer retries.
 
-See gRFC A31 (timeouts), A42 (hash keys) and A44 (retries), and Envoy's ``route_components.proto``.
+See gRFC A31 (timeouts), A32 (limits), A42 (ring hash and hash keys), A44 (retries) and A50
+(outliers), and Envoy's v3 API with its ``route_components.proto``.
 """
 
 import re

@@ -1,8 +1,7 @@
 """The base class of the readers for Envoy's access logs and gRPC's load reports.
 
-A reader counts the calls in one stream's messages. It reads a message in short *steps*, between
-which the event loop can do other work. The *cost* of a step estimates its CPU time, in units of the
-time to read one entry of an access log.
+A reader counts the calls in one stream's messages. It reads a message in short steps, between which
+the event loop can do other work.
 """
 
 from abc import ABC, abstractmethod

@@ -3,9 +3,9 @@
 Envoy sends access logs, and gRPC sends load reports. A ``ReportStream`` counts the calls in these
 messages, and regularly passes the counts to the node's traffic store.
 
-The work is charged to a ``ReportBudget``. Each charge has an estimated *cost*, whose unit is the
-time to read one entry of an access log. If the real time in microseconds is passed too, the budget
-charges that instead, and uses the estimate only to cap it.
+The tenants share a ``ReportBudget`` of CPU time, which starts anew every second. Each piece of work
+is charged to the client's account with its cost. If the real time in microseconds is passed too,
+the budget charges that instead, and uses the estimate only to cap it.
 
 If the client's tenant has used its share of CPU time, the stream is not read until the next second.
 The two kinds of client react differently:
@@ -14,15 +14,6 @@ The two kinds of client react differently:
   not scaled up, because a rollout would take one sampled failure for many.
 - A gRPC client drops nothing, so its unread reports would wait and become old. The node therefore
   requests a longer interval between reports when a tenant has more streams.
-
-Limit the CPU time that a node spends on the call reports of Envoy and gRPC clients.
-
-Each client belongs to an *account*, and each account to a *tenant*. The tenants share a budget of
-CPU time, which starts anew every second. ``ReportStream`` charges an account for each piece of
-work, and stops reading while the account has no room left.
-
-Each charge has an estimated *cost*, whose unit is the time to read one entry of an access log. If
-the caller has also measured the time, the measurement is charged, up to a multiple of the estimate.
 
 The time for receiving a message cannot be measured directly, because it is spent in gRPC's threads
 and in the TLS relay. The budget therefore also tracks the *unpaid* time, which is the CPU time that

@@ -1,9 +1,7 @@
 """Cache the encoded xDS resources of a node, and hide those that a client may not see.
 
-Each resource is encoded once for all streams, and cached until its service changes. Its *kind* says
-whether it is a listener, routes (``RDS``), a cluster (``CDS``) or endpoints (``EDS``). The suffix
-of its name selects a *variant*. Envoy uses ``orders`` for HTTP/1.1 and ``orders:h2`` for HTTP/2,
-and proxyless gRPC clients use ``orders:grpc``.
+Each resource is encoded once for all streams, and cached until its service changes. The suffix of
+its name selects a variant (see ``names``).
 
 A client may have a default namespace, so the code distinguishes the following names. The examples
 are for a client in the namespace ``team-a``.
@@ -15,13 +13,9 @@ are for a client in the namespace ``team-a``.
 - ``referred_as`` is the name by which the resource refers to the service's other resources, such as
   ``orders``.
 
-Cache the *assignments* of each service, which are its endpoints as encoded for xDS.
-
-Adapt the shared xDS resources to one client.
-
-The client may omit its default namespace from resource names, so this module converts between its
-short names and the full ones. It also removes outlier detection, which ejects failing endpoints,
-for the gRPC libraries in which that feature is not known to be safe.
+``ClientView`` adapts the shared resources to one client. It converts between the client's short
+names and the full ones. It also removes outlier detection, which ejects failing endpoints, for the
+gRPC libraries in which that feature is not known to be safe.
 """
 
 import asyncio

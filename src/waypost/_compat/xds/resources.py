@@ -1,8 +1,7 @@
 """Encode the listener, route, cluster and endpoint resources of a service.
 
 A client follows these four resources in order: the listener names the routes, the routes name a
-cluster, and the cluster names the endpoints. xDS calls their types LDS, RDS, CDS and EDS. The
-endpoints are grouped in *localities*, each of which has a weight.
+cluster, and the cluster names the endpoints.
 
 The listener depends only on the service name, the routes and clusters also on the call settings,
 and the endpoints on the instances and the split. A resource's version is a hash of its content, so
@@ -13,10 +12,6 @@ filter and skips a locality without a weight.
 
 See gRFC A27, A28 and A42, Envoy's v3 API, and "Eventual consistency considerations" in the xDS
 protocol specification.
-
-A discovery response, and a client's rejection of one.
-
-The client answers each response with an ACK, which accepts it, or a NACK, which rejects it.
 """
 
 import hashlib

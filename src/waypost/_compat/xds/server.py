@@ -6,9 +6,8 @@ streams to report its calls (see ``report_streams``).
 A stream arrives in one of three ways: directly on the plaintext port, through the ``Front`` that
 terminates TLS and relays to an inner gRPC server, or as a ``TunneledCall`` from an agent.
 
-Authenticate clients that use a certificate instead of a token, such as gRPC xDS clients.
-
-A certificate issued by the registry represents a token. Its subject is the token's hash.
+Some clients, such as gRPC's, authenticate with a certificate. One that the registry has issued
+represents a token. Its subject is the token's hash.
 """
 
 import asyncio
@@ -192,6 +191,7 @@ class XdsServer:
         if self._listener is not None:
             self._listener.close()
         await cancel_all(self._tunnels)
+        # grpcio 1.86.1 waits the whole time for a suspended client, even if it has no call.
         await asyncio.gather(*(server.stop(STOP_S) for server in self._servers))
         if self._front is not None:
             await self._front.close()

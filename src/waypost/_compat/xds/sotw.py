@@ -13,8 +13,8 @@ changed names in the meantime.
 
 A ``Subscription`` holds the state for one resource type. ``dirty`` has the names that may have
 changed, ``sent`` has what the client has received, and ``must_respond`` is True if a response is
-due. The dirty names are handled in *steps*: ``due`` returns only the next few of them, and
-``refresh`` looks one up and removes it from ``dirty``.
+due. ``due`` returns only the dirty names of the next step, and ``refresh`` looks one up and removes
+it from ``dirty``.
 
 See "State of the World" in the xDS protocol specification.
 """

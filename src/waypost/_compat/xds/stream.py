@@ -1,13 +1,10 @@
 """Decide in which order the responses of one xDS stream are sent.
 
-A stream has up to four subscriptions: CDS (clusters), EDS (endpoints), LDS (listeners) and RDS
-(routes). This module does no I/O or encoding. ``sotw`` and ``delta`` define how the two protocol
-variants interpret requests and build responses.
+A stream has up to four subscriptions, one for each kind. This module does no I/O or encoding.
+``sotw`` and ``delta`` define how the two protocol variants interpret requests and build responses.
 
-A resource is *dirty* if it may have changed since it was last sent. Each call of ``take`` is one
-*step*, which looks up a limited number of dirty resources. The response that results is
-*outstanding* until the client accepts it (ACK) or rejects it (NACK). A subscription is *idle* if it
-has neither dirty resources nor an outstanding response.
+Each call of ``take`` is one step. A subscription is *idle* if it has neither dirty resources nor an
+outstanding response.
 
 Envoy must never have a route to a cluster that it cannot use, so a change is sent in this order:
 

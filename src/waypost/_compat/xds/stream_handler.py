@@ -7,8 +7,6 @@ When the call ends, the handler decides whether the client has *left* on purpose
 off*, for example by a network failure. A client that is cut off may still call the endpoints that
 it has, so a draining instance must not assume that this client has stopped using it.
 
-The version of a node's xDS responses, and waiting until the node has caught up with a client.
-
 A client that reconnects may have received newer resources from another node. The node waits before
 it responds, so that it does not replace those resources with older ones.
 """

@@ -1,19 +1,9 @@
 """Track which resources of one type an xDS client wants, has received, and still has to get.
 
-A client subscribes to resources by name, or to all of them with a *wildcard*. The types are CDS
-(clusters), EDS (endpoints), LDS (listeners) and RDS (routes). The module uses these terms:
+A name is *canonical* if it is spelled as Waypost spells Envoy's clusters, such as ``orders`` or
+``orders:h2``, but not ``orders:8080``. A wildcard includes only canonical names.
 
-- A name is *dirty* if its resource may have changed since it was last sent. Each *step* looks up a
-  limited number of dirty names, so that it does not block the event loop for long.
-- A response is *outstanding* until the client accepts it (ACK) or rejects it (NACK).
-- A name is *canonical* if it is spelled as Waypost spells Envoy's clusters, such as ``orders`` or
-  ``orders:h2``, but not ``orders:8080``. A wildcard includes only canonical names.
-
-A ``dict[str, None]`` serves as a set that keeps its order.
-
-Track the changes to Envoy's clusters that other responses must wait for or follow.
-
-Envoy needs three rules, which ``XdsStream`` applies with the help of this state:
+Envoy needs three rules, which ``XdsStream`` applies with the help of ``ClusterOrder``:
 
 - A new cluster must be ready before a route refers to it.
 - A cluster may only be removed after the routes have stopped referring to it.
@@ -22,15 +12,10 @@ Envoy needs three rules, which ``XdsStream`` applies with the help of this state
 The *further clusters* of a service are those that Envoy needs besides the cluster with the plain
 name, such as ``orders:h2`` besides ``orders``.
 
-Find the subscribed xDS resource names that belong to a service.
-
 Several names can refer to the same service, such as ``orders`` and ``orders:h2``. When the service
 changes, all of them must be looked up again.
 
-Find out when an xDS client has accepted the current state of some resources.
-
-A draining instance waits until its callers know that it is leaving. The node therefore requests a
-``Receipt`` for the service's endpoints from each stream that subscribes to them.
+A ``dict[str, None]`` serves as a set that keeps its order.
 """
 
 from collections.abc import Callable, Collection, Iterable

@@ -1,9 +1,8 @@
 """Sync instances to and from Consul.
 
-Instances from other registries are registered as external services on the Consul node
-``waypost-sync``. Such an instance is called a *copy*.
+Copies are registered as external services on the Consul node ``waypost-sync``. A *row* of Consul's
+health API describes one instance with its node and its health checks.
 
-A *blocking query* is a long poll that returns when the modification index of its result changes.
 Consul cannot watch all instances with one query. The backend uses four blocking queries to detect
 that something has changed, and then compares the modification index of each service to find out
 which services to read again. A blocking query per service would not work, because Consul allows
@@ -11,11 +10,6 @@ only 200 connections per client address, and the queries of a stopped sync count
 until they time out.
 
 Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocking queries).
-
-Convert instances to and from the rows of Consul's health API.
-
-A *row* describes one service instance with its node and its health checks. A *copy* is an instance
-that the sync has written. All copies belong to the Consul node ``waypost-sync``.
 """
 
 import asyncio

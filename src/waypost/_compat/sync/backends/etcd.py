@@ -1,13 +1,12 @@
 """Sync instances to and from the keys under an etcd prefix.
 
-Each key holds one instance, in the layout of gRPC, go-zero or Dynamo (see ``etcd_layouts``).
-Clients of these frameworks send requests to every listed address, so only healthy instances are
-written.
+Each key holds one instance, in the layout of gRPC, go-zero or Dynamo. Clients of these frameworks
+send requests to every listed address, so only healthy instances are written.
 
-An instance that a sync has written is a *copy*, and its ``source`` names the registry from which it
-was copied. Any other instance is an *original*, which the sync must never overwrite or delete.
+A copy's ``source`` names the registry from which it was copied. The sync must never overwrite or
+delete an original.
 
-Convert between instances and etcd keys, in the layouts of gRPC, go-zero and Dynamo.
+The keys and values are:
 
     grpc      SERVICE/ID                  {"Addr": "host:port", "Metadata": ...}
     go-zero   SERVICE/LEASE               host:port
@@ -16,10 +15,9 @@ Convert between instances and etcd keys, in the layouts of gRPC, go-zero and Dyn
 
 Each layout has a decoder and an encoder:
 
-- The decoder receives the key's text before and after its last slash, and the value. It returns
-  the instance.
-- The encoder receives a *copy*, which is an instance that the sync brings from another registry.
-  It returns the key and the value.
+- The decoder receives the key's text before and after its last slash, and the value. It returns the
+  instance.
+- The encoder receives a copy, and returns the key and the value.
 
 Keys are case-sensitive, but Waypost's service names are not. An encoder therefore prefers
 ``copy.spelling``, the service's name in the keys that etcd already has. If that is unknown, it uses

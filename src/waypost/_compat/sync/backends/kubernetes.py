@@ -2,21 +2,19 @@
 
 The Service NAME is the Waypost service NAMESPACE/NAME, or NAME with the option ``flat``.
 
-Each instance that the sync writes (a *copy*) is a separate EndpointSlice, with its metadata in an
-annotation. Pods reach the copy through the Service with the same name. The sync never creates or
-modifies that Service. The endpoints of all other slices are *originals*.
+Each copy is a separate EndpointSlice, with its metadata in an annotation. Pods reach the copy
+through the Service with the same name. The sync never creates or modifies that Service. The
+endpoints of all other slices are originals.
 
 The EndpointSlices of a Service are read together, because no single slice describes the Service. A
 slice omits the ports that its pods lack, and a dual-stack pod is in one slice per IP version. The
 EndpointSlice controller does not preserve the order of a Service's ports, so the order is ignored.
 
-Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
-
-Translate between the ports of a Kubernetes Service and those of a Waypost instance.
-
 A Waypost instance has one *main port*, which consumers call, and may have further named ports.
 Kubernetes has no main port, so the sync chooses one by the ports' names and protocols. Kubernetes
 also requires every port name to be a DNS label.
+
+Source: https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/
 """
 
 import asyncio

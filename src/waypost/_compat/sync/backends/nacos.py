@@ -6,10 +6,7 @@ Synced instances are registered as ephemeral, because a Nacos service cannot mix
 persistent instances. The backend renews them by registering them again, because a heartbeat would
 also mark unhealthy instances as healthy.
 
-An instance that the sync has written is a *copy*, and one that a provider has registered itself is
-an *original*. ``sync.nacos_api`` sends the requests.
-
-Decide which Waypost service stands for each service in a Nacos registry.
+``sync.nacos_api`` sends the requests.
 """
 
 import asyncio

@@ -3,16 +3,12 @@
 The backend watches all services that its token may resolve, and writes in batches. The watch only
 returns the registry's own instances, not those of other sites.
 
-An instance that the sync writes is a *copy*. Copies have no lease, so they remain registered if the
-sync stops. They also have no health checks, so the registry never connects to them.
+Copies have no lease, so they remain registered if the sync stops. They also have no health checks,
+so the registry never connects to them.
 
-Track the records of a watched Waypost registry, and convert them to the entries of a sync.
-
-Waypost knows two things that other registries do not. A *suspect* instance is one that the registry
-doubts to be alive, and a routing *rule* divides the traffic among the versions of a service.
-
-Either can make an instance a *spare*, which receives no traffic while other instances can serve.
-The entries mark the spares, so that the sync writes them to other registries as critical.
+Other registries know neither suspect instances nor routing rules. Either can make an instance a
+spare, which receives no traffic while other instances can serve. The entries mark the spares, so
+that the sync writes them to other registries as critical.
 """
 
 import asyncio

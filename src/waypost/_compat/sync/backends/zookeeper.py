@@ -4,14 +4,7 @@
     dubbo             /dubbo/INTERFACE/providers/URL    no data
 
 Clients of these frameworks send requests to every listed address, so only healthy instances are
-written. An instance that the sync has written is a *copy*. ``sync.zookeeper_layouts`` converts the
-instances.
-
-Convert instances to and from the znodes in which Curator, Spring Cloud and Dubbo store them.
-
-Curator and Spring Cloud store an instance as JSON in the data of ``/services/SERVICE/ID``. Dubbo
-stores it as a URL in the name of ``/dubbo/INTERFACE/providers/URL``. A *copy* is an instance that
-the sync writes.
+written.
 
 A Dubbo interface gets the service name that Dubbo would use in Nacos, so that consumers can find it
 through the Nacos API.
