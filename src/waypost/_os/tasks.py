@@ -55,8 +55,9 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
 def _repair_cancellation() -> None:
     """Make ``asyncio.CancelledError`` the class that futures raise, which it normally is.
 
-    If gevent is installed, ``ddtrace-run`` imports asyncio and unloads it. On Python 3.11, the C
-    futures keep the class from that import, so every timeout would end its task without a message.
+    If gevent is installed, ``ddtrace-run`` 4.16.1 imports asyncio and unloads it. On Python 3.11,
+    the C futures keep the class from that import, so every timeout would end its task without a
+    message.
     """
     # Cancel a future to see which class it raises. It needs only ``get_debug`` from its loop.
     loop: Any = SimpleNamespace(get_debug=lambda: False)

@@ -210,7 +210,10 @@ async def test_uwsgi_configuration_that_cannot_work_is_refused(options: str, fix
 
 
 async def test_documented_uwsgi_command_loses_no_post() -> None:
-    """uWSGI 2.0.31 omits ``Connection: close``. See findings/uwsgi-closes-without-notice.sh."""
+    """uWSGI 2.0.31 closes a connection after each response, but omits ``Connection: close``.
+
+    ``--http11-socket`` is no way out, because a worker then serves only one client.
+    """
     async with fleet(COMMANDS["uWSGI"], 1) as servers:
         balancer = waypost.Balancer(servers.address)
         for load in posts.LOADS[:2]:

@@ -79,7 +79,7 @@ def environment(servers: Fleet, packages: Path) -> dict[str, str]:
 
 @pytest.mark.parametrize("program", PROGRAMS)
 async def test_sdk_calls_by_name(program: str, server: str, packages: Path) -> None:
-    """For LiteLLM 1.108.22, see findings/litellm-streams-ignore-the-shared-session.sh."""
+    """LiteLLM 1.108.22 ignores ``shared_session=`` for streams, and caches its first client."""
     async with models(server, 1) as servers:
         output = await asyncio.to_thread(
             subprocess.check_output,

@@ -125,7 +125,7 @@ def test_post_from_java_to_uvicorn_keeps_its_body(programs: Programs) -> None:
     proxied = programs.call("http://echo.waypost/", *java, variable="ORDERS_URL", **env)
     assert lines_of(proxied) == {"GET 200 ", "POST 200 tea"}
 
-    # Java offers an upgrade to h2c, and httptools then skips the body.
+    # Java offers an upgrade to h2c, and uvicorn 0.58.0 with httptools 0.9.0 then skips the body.
     env["ORDERS_URL"] = f"http://127.0.0.1:{port}/"
     with programs.cli.start(command=java, env=env) as direct:
         assert "POST 200 " in lines_of(direct)

@@ -53,7 +53,9 @@ _CONFIGURATION: Final = ngh2.Configuration(
     stream_reset_rate_limit=(10_000, 1_000),  # The burst, and the resets per second.
     max_inbound_header_list_size=HEAD_BYTES_MAX,
     max_inbound_header_count=FIELDS_MAX,
-    max_send_header_block_length=2 * HEAD_BYTES_MAX,  # A proxy adds headers of its own.
+    # A proxy adds headers of its own. ngh2 0.3.0 reports a request above this limit as
+    # REFUSED_STREAM, as if the server had allowed a retry.
+    max_send_header_block_length=2 * HEAD_BYTES_MAX,
     max_continuations=HEAD_BYTES_MAX // (16 * 1024),  # A frame holds 16 KiB.
 )
 _HEADER_BUDGET_BYTES: Final = 8_192 * STREAMS_MAX

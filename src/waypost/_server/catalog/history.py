@@ -189,8 +189,8 @@ class History:
             count=self._latest_count,
             size=len(self._latest_packed),
             services=_checksums(self._latest_services),
-            # Copy the result to free unused memory, because the compressor allocates its output
-            # buffer for the worst case.
+            # Copy the result to free unused memory, because zstandard 0.26.0 allocates its output
+            # buffer for the worst case, and keeps it.
             entries=bytes(memoryview(self._compress(self._latest_packed))),
         )
 

@@ -1,4 +1,8 @@
-"""Patches daphne, so that its application is measured and its addresses are reported."""
+"""Patches daphne, so that its application is measured and its addresses are reported.
+
+Daphne 4.2.3 cancels its running requests on SIGTERM, whatever its ``--application-close-timeout``,
+so they must end before it gets the signal.
+"""
 
 from contextlib import closing
 from typing import Any

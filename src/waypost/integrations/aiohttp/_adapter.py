@@ -140,7 +140,7 @@ async def _read_ahead(response: ClientResponse) -> None:
         error = body.exception()
         if error is not None:
             raise error
-        with timeout:  # Unlike read(), wait_eof() ignores the session's total timeout.
+        with timeout:  # In aiohttp 3.14.5, wait_eof() ignores the session's total timeout.
             await body.wait_eof()
     except BaseException:
         response.close()

@@ -180,7 +180,7 @@ async def test_dial_for_the_wrong_node_keeps_the_existing_connection() -> None:
     await one.wait_for_link(2)
     await two.wait_for_link(1)
 
-    two.peers.want({1: one.address, 9: one.address})  # Node 9 used to have this address.
+    two.peers.want({1: one.address, 9: one.address})  # Node 9's entry is stale.
     fault = await _dial_as(one, msgspec.structs.replace(_hello(2), wants=9))
     await wait_until(
         lambda: sum(hello.wants == 9 for hello in one.hellos) >= 3, "node 2 has retried node 9"

@@ -2,7 +2,8 @@
 
 There are three signs of a restore:
 
-1. etcd's cluster id has changed. However, a restore keeps the id if the peer URLs stay the same.
+1. etcd's cluster id has changed. However, etcd 3.4.16 derives the id from the peer URLs and the
+   cluster token, so a restore in place keeps it.
 2. The log is shorter than this node remembers.
 3. etcd's own Raft log has started over, so that its term or its *surplus* has decreased.
 
