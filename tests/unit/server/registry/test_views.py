@@ -297,9 +297,9 @@ def test_views_neither_forward_nor_inherit_unfiltered_members() -> None:
 
 MAY_READ_UNFILTERED = {
     "consul/listener.py": "the default view, which the dispatcher replaces for each principal",
+    "consul/lookups.py": "the statistics of consumers",
     "consul/nomad.py": "the identity of a job, as which Nomad registers the job's service again",
     "consul/nomad_history.py": "the owners of Nomad's instances, which no response contains",
-    "consul/service_reads.py": "the statistics of consumers",
     "dns/server.py": "filtered by the grants of dns; only operators learn if a refused name exists",
     "eureka/listener.py": "the default view, which the dispatcher replaces for each principal",
     "http_server/dispatcher.py": "the namespace of a token",
@@ -309,9 +309,8 @@ MAY_READ_UNFILTERED = {
     "nacos/client_instances.py": "the client's own sessions and standby registrations",
     "nacos/connected_client.py": "the auth mode",
     "nacos/connected_clients.py": "the shared view, which checks the principal of each read",
-    "nacos/connection_logins.py": "the auth mode",
     "nacos/host_finder.py": "conflicts between writes",
-    "nacos/logins.py": "identities",
+    "nacos/logins.py": "identities, and the auth mode",
     "nacos/registrations.py": "conflicts between writes",
     "native/admin_requests.py": "the auth mode",
     "native/agent_requests.py": "identities",
