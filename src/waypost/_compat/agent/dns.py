@@ -76,8 +76,7 @@ class QueryQueue:
     def __init__(self, link: Link, priority: Priority, *, is_by_identity: bool = False) -> None:
         """Create a queue whose accounts are client addresses, or else identities."""
         if is_by_identity:
-            # Identities belong to many *tenants*, which are groups of accounts. One tenant may take
-            # half of the queue, and its accounts divide that half.
+            # One tenant may take half of the queue, and its accounts divide that half.
             self.waiting = SharedLimit(capacity=WAITING_MAX)
             self._in_flight = Slots(SharedLimit(capacity=IN_FLIGHT_MAX))
         else:

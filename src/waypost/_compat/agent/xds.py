@@ -104,8 +104,7 @@ class XdsProxy:
     ) -> AsyncGenerator[tuple[Request, ClientInfo]]:
         """Choose the token of a stream, and count the stream toward that token's account.
 
-        The *account* is the token's identity, or the client's address if that is unknown. Yield the
-        stream's credentials, and the object that tracks the resources that the stream uses.
+        Yield the stream's credentials, and the object that tracks the resources that it uses.
         """
         address = connection.client_info.address
         is_exposed = connection.client_info.is_exposed

@@ -86,8 +86,8 @@ class Connection(Protocol):
 class Stages:
     """Queues the connections' input and output, and runs the stages.
 
-    Input is queued by *account*, which stands for the client's identity or address. The scheduler
-    lets the accounts take turns, so that one client cannot delay the others.
+    Input is queued by account. The scheduler lets the accounts take turns, so that one client
+    cannot delay the others.
     """
 
     def __init__(self) -> None:
