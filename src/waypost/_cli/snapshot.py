@@ -14,7 +14,7 @@ from waypost._cli.client_commands import report_failure
 from waypost._cli.options import json_option, server_option
 from waypost._cli.output import echo
 from waypost._client.admin import read_backup
-from waypost._consensus.storage.files import sync_file, sync_to_disk
+from waypost._os.files import sync_file, sync_to_disk
 from waypost._os.terminal import sentence, warn
 from waypost.errors import CorruptData, WaypostError
 

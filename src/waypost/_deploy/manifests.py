@@ -25,9 +25,9 @@ from msgspec.structs import replace
 
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.variables import ENV_FILE
-from waypost._consensus.storage.files import create_directory
 from waypost._decoding import UNDECODABLE
 from waypost._deploy import systemd_host
+from waypost._os.files import create_directory
 from waypost._os.terminal import visible, warn
 
 LINK_PREFIX: Final = b"link to "

@@ -10,11 +10,11 @@ from typing import Final
 
 import msgspec
 
-from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host
 from waypost._deploy.manifests import Manifests
 from waypost._deploy.messages import Inheritance
 from waypost._deploy.units import Mark
+from waypost._os.files import create_directory
 from waypost._protocol.native.applications import ApplicationRecord, Confirmation
 from waypost.errors import Rejected
 

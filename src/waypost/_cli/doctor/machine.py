@@ -12,7 +12,7 @@ from typing import Final
 
 from waypost._cli import output
 from waypost._cli.doctor.findings import Finding
-from waypost._consensus.storage.files import open_file, sync_file, write_at
+from waypost._os.files import open_file, sync_file, write_at
 from waypost._os.terminal import sentence
 from waypost.errors import CorruptData, WaypostError
 

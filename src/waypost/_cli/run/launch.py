@@ -32,8 +32,8 @@ from waypost._client.settings.variables import (
     ZONE_VARIABLE,
 )
 from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
-from waypost._consensus.storage.files import create_directory
 from waypost._lifecycle.channel import CHANNEL_VARIABLE
+from waypost._os.files import create_directory
 from waypost._os.terminal import warn
 from waypost._protocol.access.connection_string import may_have_token
 from waypost._proxy.outbound.upstreams import (

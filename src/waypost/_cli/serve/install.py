@@ -30,12 +30,12 @@ from waypost._cli import exits
 from waypost._cli.output import echo
 from waypost._cli.serve.access import must_be_secured, read_join
 from waypost._client.admin import request_access, request_cluster
-from waypost._consensus.storage.files import create_directory
 from waypost._deploy import needrestart
 from waypost._deploy import systemd_host as host
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
 from waypost._net.operator_socket import USUAL_DATA_DIR, operator_connection_string
+from waypost._os.files import create_directory
 from waypost._protocol.access.connection_string import connection_text
 from waypost._protocol.access.identities import sha256_of
 from waypost._protocol.member_names import is_member_name

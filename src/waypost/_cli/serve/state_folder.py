@@ -7,8 +7,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from waypost._consensus.storage.files import create_directory
 from waypost._net.ip import is_loopback
+from waypost._os.files import create_directory
 from waypost._os.terminal import warn
 from waypost._protocol.member_names import validate_member_name
 from waypost._server.cluster.data_directory import IDENTITY, member_identity

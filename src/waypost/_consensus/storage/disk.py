@@ -21,7 +21,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from waypost._consensus.storage.files import (
+from waypost._os.file_locks import try_lock
+from waypost._os.files import (
     File,
     create_directory,
     open_directory,
@@ -30,7 +31,6 @@ from waypost._consensus.storage.files import (
     sync_file,
     write_at,
 )
-from waypost._os.file_locks import try_lock
 from waypost.errors import Invalid
 
 _T = TypeVar("_T")

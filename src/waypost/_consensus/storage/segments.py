@@ -29,7 +29,6 @@ import msgspec
 from waypost._consensus.core.contract import HardState, Index, Nid, SnapshotMeta
 from waypost._consensus.storage.batches import StoredBatch
 from waypost._consensus.storage.disk import NO_ROOM, Disk, discard
-from waypost._consensus.storage.files import File
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
     BODY_START,
@@ -45,6 +44,7 @@ from waypost._consensus.storage.records import (
     require_format,
 )
 from waypost._consensus.storage.recovery import Segment
+from waypost._os.files import File
 from waypost.errors import Invalid, ReadOnly, StorageFailed
 
 NEWEST = "newest-"

@@ -28,8 +28,8 @@ import msgspec
 from waypost._consensus.core.contract import Ballot, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.disk import NO_ROOM, Disk, discard
-from waypost._consensus.storage.files import File
 from waypost._decoding import UNDECODABLE
+from waypost._os.files import File
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
 RETAINED_SNAPSHOTS = 2

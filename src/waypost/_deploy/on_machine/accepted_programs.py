@@ -11,7 +11,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import BOOT_S, STEADY_S, AcceptedVersion, OngoingRun
@@ -22,6 +21,7 @@ from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.state import MachineState
 from waypost._deploy.systemctl import states_of, systemctl
+from waypost._os.files import create_directory
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation

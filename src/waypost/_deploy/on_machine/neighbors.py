@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 
 from waypost._application import program_checks
 from waypost._application.private_ports import GUARD_NAME, LOADED_FILE
-from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine.locks import machine_lock
@@ -25,6 +24,7 @@ from waypost._deploy.on_machine.unit_files import marked_units
 from waypost._deploy.state import STATE_NAME
 from waypost._deploy.systemctl import reload_units, systemctl
 from waypost._deploy.units import Mark
+from waypost._os.files import create_directory
 from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)

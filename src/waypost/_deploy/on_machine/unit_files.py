@@ -6,11 +6,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from typing import Final
 
-from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.units import Mark
+from waypost._os.files import create_directory
 
 _SUFFIXES: Final = ".service", ".target", ".timer"
 

@@ -24,13 +24,13 @@ from pathlib import Path
 from typing import Final
 
 from waypost._application.programs import FileProgram, keys_and_paths, linked_volumes, overlap
-from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine import env_files
 from waypost._deploy.on_machine.readable_copy import Reader, copy_readable
 from waypost._deploy.on_machine.survey import ReleaseFolder
 from waypost._deploy.state import STATE_NAME
+from waypost._os.files import create_directory, sync_to_disk
 from waypost._os.terminal import visible
 from waypost.errors import Rejected
 

@@ -14,7 +14,6 @@ from waypost._application.programs import Shipped
 from waypost._application.release_keys import BUILD_VARIABLES
 from waypost._application.variables import SHIPPED_ENV_FILE, env_file_name, expanded
 from waypost._client.admin import read_application
-from waypost._consensus.storage.files import sync_to_disk
 from waypost._deploy import systemd_host
 from waypost._deploy.on_machine import registry_client
 from waypost._deploy.on_machine.machine import TOKEN_FILE, VERSION_KEY_PURPOSE, Machine
@@ -26,6 +25,7 @@ from waypost._deploy.shipping.variables import Share, StoredShares, hash_of, nee
 from waypost._deploy.state import MachineState
 from waypost._deploy.units import is_shipped, releases_folder
 from waypost._net.operator_socket import find_operator_connection_string
+from waypost._os.files import sync_to_disk
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,

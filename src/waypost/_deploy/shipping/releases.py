@@ -29,13 +29,13 @@ import msgspec
 
 from waypost._application.files import DEFAULT_FILE
 from waypost._application.variables import ENV_FILE, env_file_name
-from waypost._consensus.storage.files import create_directory, write_at
 from waypost._deploy import manifests, units
 from waypost._deploy import systemd_host as host
 from waypost._deploy.manifests import Entry, Tree
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.shipping.selection import File, end_of_link
 from waypost._deploy.state import MachineState
+from waypost._os.files import create_directory, write_at
 from waypost._os.terminal import visible
 from waypost._protocol.native.applications import environment_of
 from waypost.errors import Invalid, Rejected, WaypostError

@@ -17,9 +17,9 @@ from waypost._application.env_file import read_env_file
 from waypost._application.files import Configuration
 from waypost._application.programs import variables_in
 from waypost._application.variables import Environment
-from waypost._consensus.storage.files import create_directory
 from waypost._deploy import systemd_host
 from waypost._deploy.on_machine.survey import is_placed_on
+from waypost._os.files import create_directory
 from waypost._protocol.native.declarations import DeclaredService
 from waypost.errors import Invalid
 

@@ -18,9 +18,9 @@ from waypost._consensus.core.contract import NO_BALLOT, HardState, SnapshotMeta,
 from waypost._consensus.core.entry import KIND_BATCH, Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.disk import ReadOnlyDisk, RealDisk
-from waypost._consensus.storage.files import create_directory, sync_to_disk
 from waypost._consensus.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
 from waypost._consensus.storage.wal import Wal
+from waypost._os.files import create_directory, sync_to_disk
 from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord
 from waypost._protocol.versioned import as_of

@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from waypost._consensus.storage.files import create_directory, sync_to_disk
+from waypost._os.files import create_directory, sync_to_disk
 from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot

@@ -21,8 +21,8 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from waypost._consensus.storage.files import create_directory, sync_file
 from waypost._decoding import UNDECODABLE
+from waypost._os.files import create_directory, sync_file
 from waypost._server.tenants import tenant_of
 from waypost.model import Revision
 
