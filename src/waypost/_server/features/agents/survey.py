@@ -26,6 +26,8 @@ The registry cannot tell the two apart, so the time only lets an alert reach an 
 
 
 class AgentHealth(msgspec.Struct, frozen=True, gc=False):
+    """The state of one machine's agent."""
+
     name: str
     address: str
     is_alive: bool
