@@ -30,6 +30,8 @@ EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "wri
 
 
 class ConsensusEvent(msgspec.Struct, omit_defaults=True):
+    """A consensus event on one node."""
+
     time_ms: float
     """The event's time: monotonic on its node, and Unix time in a gathered report."""
     node: str
