@@ -146,6 +146,8 @@ def _validated_command(request: AccessRequest, *, has_operators: bool) -> Comman
 
 
 class TokenView(msgspec.Struct, frozen=True):
+    """One valid token of an identity."""
+
     holder: str
     """The machine or the deployer that obtained the token, which is empty for any other token."""
     ends_in_ms: int
