@@ -29,14 +29,12 @@ LOGGERS = {
     "_compat/xds/": "waypost.api.xds",
     "_server/engine/etcd/": "waypost.consensus.etcd",
     "_server/engine/": "waypost.consensus",
-    "_server/cluster/startup.py": "waypost.server",
     "_server/cluster/site_links.py": "waypost.cluster.sites",
     "_server/cluster/site_updates.py": "waypost.cluster.sites",
     "_server/cluster/": "waypost.cluster",
     "_server/transport/peers.py": "waypost.cluster",
     "_server/transport/peer_inbound.py": "waypost.cluster",
     "_server/transport/peer_link.py": "waypost.cluster",
-    "_server/transport/peers.py": "waypost.cluster",
     "_server/features/agents/machines.py": "waypost.health_checks",
     "_server/features/checks/": "waypost.health_checks",
     "_server/registry/audit/": "waypost.audit",
@@ -59,6 +57,7 @@ def test_each_module_uses_the_logger_of_its_area() -> None:
         if argument != '"waypost"'  # The client only reads the level of the parent.
     }
 
+    used.remove(("_server/cluster/startup.py", "waypost.server"))  # For the wait at the start.
     assert used == {(path, expected_logger(path)) for path, _ in used}
     assert {name for _, name in used} == {
         name for prefix, name in LOGGERS.items() if (PACKAGE / prefix).exists()
