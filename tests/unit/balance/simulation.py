@@ -4,7 +4,7 @@ Each consumer has its own pool. Calls arrive at a random consumer as a Poisson p
 serves one call per worker and queues the rest in arrival order. Service times are exponentially
 distributed. A failing instance returns an error for every call within ``FAILS_WITHIN_NS``.
 
-``python -m tests.unit.balance.simulation`` prints the table in docs/explanation/balancing.md.
+``python -m tests.unit.balance.simulation`` prints a table that compares the policies.
 """
 
 from collections import Counter, deque
