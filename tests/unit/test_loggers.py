@@ -65,7 +65,7 @@ def test_each_module_uses_the_logger_of_its_area() -> None:
 
 
 def test_docs_list_every_logger() -> None:
-    page = (ROOT / "docs/how-to/monitor.md").read_text("utf-8")
+    page = (ROOT / "docs/reference/monitoring.md").read_text("utf-8")
     section = page.partition("\n## Loggers\n")[2].partition("\n## ")[0]
 
     assert set(re.findall(r"`(waypost\.[a-z_.]+)`", section)) == set(LOGGERS.values())
