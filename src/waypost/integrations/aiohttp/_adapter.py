@@ -29,7 +29,6 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._calls.balancer import (
     Balancer,
-    CallRouter,
     router_of,
 )
 from waypost._calls.call import AsyncCall
@@ -37,6 +36,7 @@ from waypost._calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_we
 from waypost._calls.redirects import as_called, with_scheme
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
+from waypost._calls.router import CallRouter
 from waypost._protocol.calls.call_settings import IDEMPOTENT_METHODS
 from waypost._protocol.calls.call_target import TARGET_HEADER
 from waypost._protocol.calls.destinations import Destination
