@@ -31,7 +31,7 @@ from types import ModuleType
 
 from waypost._installation import Installation as _Installation
 
-__version__ = "1.0.0"
+__version__ = "1.1.0"
 
 # The module that defines each public name.
 _HOMES = {

@@ -6,8 +6,10 @@ the log consists mostly of preallocated zeros.
 
 import asyncio
 import shutil
+import sys
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
@@ -17,11 +19,20 @@ from waypost._client.admin import read_backup
 from waypost._protocol.access.identities import OPERATOR, Grants, sha256_of
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.native import commands as c
-from waypost._protocol.native.applications import ApplicationRecord
+from waypost._protocol.native.applications import (
+    ApplicationRecord,
+    Departure,
+    Placement,
+    RecordedProgram,
+    RecordedRelease,
+)
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rules import Rollout, RoutingRule
+from waypost._protocol.versions import NEWEST
+from waypost._server.engine.etcd import registry_setup
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.etcd_client import rpc
 from waypost.model import Instance
 
 PARTS = ("snapshot", "log")
@@ -33,6 +44,36 @@ def token_of(part: str) -> str:
     return f"sample-token-of-{part}"
 
 
+def _put_application(part: str) -> c.PutApplication:
+    """Record a shipped release on a renamed machine. m2 is left out, and m3 loses its program."""
+    earlier, current = (f"/var/lib/waypost-releases/{part}/{digit * 12}" for digit in "ab")
+    placement = Placement(
+        version="bbbbbbbbbbbb-123456",
+        folder=current,
+        replicas=1,
+        build=waypost.__version__,
+        deploy=1,
+        machine_id="1d" * 8,
+        former_names=("m0",),
+    )
+    record = ApplicationRecord(
+        source=part,
+        deploy=1,
+        completed=1,
+        current=current,
+        releases=(RecordedRelease(folder=current, is_accepted=True, previous=earlier),),
+        programs={part: RecordedProgram(service=part, kind="service", machines={"m1": placement})},
+        id="2e" * 8,
+        origin="shop",
+        variables="3f" * 8,
+    )
+    departures = (
+        Departure(program=part, service=part, machine="m2", holder="", is_left_out=True),
+        Departure(program=part, service=part, machine="m3", holder=""),
+    )
+    return c.PutApplication(record, after=0, departures=departures)
+
+
 def _commands(part: str) -> list[c.Command]:
     def instance(name: str, port: int, service: str = part) -> Instance:
         host = f"127.1.0.{1 + PARTS.index(part)}"
@@ -42,8 +83,12 @@ def _commands(part: str) -> list[c.Command]:
     declared = DeclaredService(min_instances=2, rollout=RolloutPlan())
     rollout = Rollout("2", limit=5, state="paused")
     return [
+        c.RaiseVersion(NEWEST),
         c.PutIdentity(part, Grants(register=(part,), resolve=(part,)), sha256_of(token_of(part))),
-        c.ObtainToken(part, sha256_of(token_of(f"{part}-on-m1")), holder="m1"),
+        *(
+            c.ObtainToken(part, sha256_of(token_of(f"{part}-on-{machine}")), holder=machine)
+            for machine in ("m1", "m2", "m3")
+        ),
         c.LogOut(part, 2**50, 1),
         c.PutInvite(sha256_of(part), part, _DAY_MS),
         c.PutNode(NodeEntry(part, "127.1.0.9")),
@@ -68,7 +113,7 @@ def _commands(part: str) -> list[c.Command]:
         ),
         c.RecordRun(f"{part}-mail", "running", "m1", "1", session=part),
         c.RecordRun(f"{part}-report", "failed", "m1", exit_code=3, failure="exited with code 3"),
-        c.PutApplication(ApplicationRecord(source=part, deploy=1), after=0),
+        _put_application(part),
         c.SetRouting(part, RoutingRule({"1": 90, "2": 10})),
         c.SetRouting(f"{part}-canary", RoutingRule(rollout=rollout, rejected=("0",)), cas=0),
         c.OpenLockSession(part, part, part, 0, "release", 0),
@@ -89,6 +134,14 @@ async def _fill(server: LocalServer, part: str) -> None:
     (await server.client.put(path, json=body, headers=bearer(token_of(part)))).raise_for_status()
 
 
+async def _new_etcd_registry() -> bytes:
+    """Return the value of the key ``current``, which is all that a new registry has in etcd."""
+    with mock.patch.object(rpc, "put", wraps=rpc.put) as put:
+        await registry_setup.create_registry(mock.AsyncMock(), "/waypost")
+    value: bytes = put.call_args.args[1]
+    return value
+
+
 async def write_sample(folder: Path) -> None:
     async with running_server(secured_config(folder / "data")) as server:
         await _fill(server, "snapshot")
@@ -98,9 +151,12 @@ async def write_sample(folder: Path) -> None:
         await _fill(server, "log")
         chunks = [each async for each in read_backup(connection_string_for(server), "linearizable")]
     (folder / "backup.snap").write_bytes(b"".join(chunks))
+    (folder / "etcd-current.json").write_bytes(await _new_etcd_registry())
 
 
 if __name__ == "__main__":
+    if (archive := SAMPLES / f"{waypost.__version__}.zip").exists():
+        sys.exit(f"{archive} exists, and a sample never changes. Raise the version first.")
     with tempfile.TemporaryDirectory() as temporary:
         asyncio.run(write_sample(Path(temporary)))
         print(shutil.make_archive(str(SAMPLES / waypost.__version__), "zip", temporary))

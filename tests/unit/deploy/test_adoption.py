@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from tests.support.paths import SAMPLES
 from tests.unit.deploy import sample
 from tests.unit.deploy.fleet import Fleet
 from waypost._deploy.on_machine import migration
@@ -23,28 +22,11 @@ from waypost.errors import Invalid, Rejected
 
 pytestmark = pytest.mark.slow
 
-_PROGRAMS = "api", "cleanup", "db", "mail", "migrate", "report", "seed"
-
 
 @pytest.fixture
 def old(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Fleet:
     """Return running machines of format 1, whose user has moved the key ``run.mtls``."""
-    sample.load(SAMPLES / "deploy-09805811", fleet, monkeypatch)
-    for file in fleet.folder.glob("srv/*/services.toml"):
-        file.write_text(file.read_text().replace("db.run.mtls = true", 'db.mtls = "optional"'))
-
-    fleet.m2.grants = _PROGRAMS
-    for host in fleet.hosts.values():
-        for name in _PROGRAMS:
-            host.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
-            fleet.registry.tokens[name, host.name] = "token"
-        for target in host.units.glob("*.target"):
-            os.utime(target)  # The folders were there before their deploys.
-        host.boot()
-
-    (fleet.m1.root / "var/lib/shop-db").mkdir()
-    monkeypatch.setattr(migration, "listening_process", {20_000: 1}.get)
-    fleet.now_s = 100.0
+    sample.boot_format_1(fleet, monkeypatch)
     return fleet
 
 

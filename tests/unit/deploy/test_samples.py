@@ -3,6 +3,7 @@
 import shutil
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import waypost
@@ -11,13 +12,18 @@ from tests.unit.deploy import sample
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
 from tests.unit.deploy.tables import service
+from tests.unit.deploy.team import Team
 from waypost._deploy import units
 from waypost._deploy.manifests import Comparison
+from waypost._deploy.on_machine import neighbors
 from waypost._deploy.on_machine.installation import Installation
 from waypost._deploy.on_machine.survey import read_release
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.operate.inventory import programs_on
 from waypost._deploy.operate.one_off_unit import start_command
+from waypost._deploy.shipping.receiver import Unfinished
+from waypost._deploy.shipping.releases import Releases
+from waypost._deploy.shipping.variables import Share, StoredShares
 from waypost._deploy.state import FORMAT, MachineState, stored_programs
 from waypost._protocol.native.applications import ApplicationRecord, supersession_of
 from waypost._supervisor import standing
@@ -37,6 +43,28 @@ def frozen(request: pytest.FixtureRequest, fleet: Fleet, monkeypatch: pytest.Mon
     return fleet
 
 
+@pytest.fixture(params=sorted(SAMPLES.glob("shipped-*")), ids=lambda path: path.name)
+def team(request: pytest.FixtureRequest, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Team:
+    """Return running machines that had the code a and b, before the deploy of c was killed."""
+    sample.load(request.param, fleet, monkeypatch)
+    fleet.registry.record = record_of(fleet)
+    for host, name in (fleet.m1, "api"), (fleet.m2, "web"):
+        host.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
+        token = MachineState(host.root, "shop").token(name)
+        fleet.registry.tokens[name, host.name] = token.partition("@")[0]
+        host.boot()
+
+    team = Team(fleet, monkeypatch)
+    shutil.copytree(release_with(fleet, "c"), team.project, dirs_exist_ok=True)
+    return team
+
+
+def release_with(fleet: Fleet, code: str) -> Path:
+    files = fleet.m1.root.glob("releases/shop/*/code")
+    (folder,) = [file.parent for file in files if file.read_text() == code]
+    return folder
+
+
 def installation_on(host: Host) -> Installation:
     release = read_release(str(host.fleet.folder / "srv/r2"), host.name)
     return Installation(release, host.name, host.root)
@@ -48,9 +76,9 @@ def record_of(fleet: Fleet) -> ApplicationRecord:
     return record
 
 
-def test_current_version_has_a_sample() -> None:
-    name = "5aa4e646" if waypost.__version__ == "1.0.0" else waypost.__version__
-    assert (SAMPLES / f"deploy-{name}").exists()
+@pytest.mark.parametrize("kind", ["deploy", "adopted", "shipped"])
+def test_current_version_has_a_sample(kind: str) -> None:
+    assert (SAMPLES / f"{kind}-{waypost.__version__}").exists()
 
 
 def test_every_unit_has_its_owner_and_its_ports(frozen: Fleet) -> None:
@@ -166,3 +194,103 @@ def test_later_format_is_refused_untouched(fleet: Fleet) -> None:
     with pytest.raises(Rejected, match="A later Waypost has written"):
         fleet.deploy("r1", "m1")
     assert not fleet.m1.operations
+
+
+@pytest.mark.parametrize("path", sorted(SAMPLES.glob("adopted-*")), ids=lambda path: path.name)
+def test_inheritance_has_the_history_of_format_1(
+    path: Path, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sample.load(path, fleet, monkeypatch)
+    r1, r2, r3 = (str(fleet.folder / "srv" / name) for name in ("r1", "r2", "r3"))
+
+    inheritance = MachineState(fleet.m1.root, "shop").inheritance()
+
+    assert inheritance is not None
+    assert inheritance.versions["api"] == ("r1-1ccb43", "r2-bca093")
+    assert inheritance.job_keys == {"migrate": (r1, r2, r3)}
+    assert (inheritance.releases, inheritance.running) == ((r1, r2), (r2,))
+    assert inheritance.machines["api"] == ("m1", "m2")
+    assert inheritance.rejections == {"api": ("r3-3fa9fc",)}
+    assert inheritance.ended_ns > 0
+
+
+# The files of --from
+
+
+def test_record_and_mark_name_the_shipped_releases(team: Team) -> None:
+    a, b, c = (f"{units.RELEASES}/shop/{release_with(team.fleet, code).name}" for code in "abc")
+    record = record_of(team.fleet)
+    mark = (team.fleet.m1.private / "unfinished.json").read_bytes()
+
+    assert record.origin == "shop"
+    assert {release.folder: release.previous for release in record.releases} == {a: "", b: a}
+    assert msgspec.json.decode(mark, type=Unfinished) == Unfinished(c, b, record.completed)
+
+
+def test_confirmation_has_the_ids_of_its_machine_and_its_record(team: Team) -> None:
+    record = record_of(team.fleet)
+    placement = record.programs["web"].machines["m2"]
+
+    own = MachineState(team.fleet.m2.root, "shop").confirmation("web", placement.version)
+
+    assert own is not None
+    assert own.record_id == record.id != ""
+    assert own.machine_id == placement.machine_id != ""
+
+
+def test_claims_tell_which_releases_are_complete(team: Team) -> None:
+    names = [release_with(team.fleet, code).name for code in "abc"]
+    root = team.fleet.m1.root
+    shutil.copytree(root / "releases", root / "var/lib/waypost-releases")
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(units, "RELEASES", Path("/var/lib/waypost-releases"))
+        releases = Releases(root, "shop")
+
+    assert [releases.holds(name) for name in names] == [True, True, False]
+    assert [len(releases.commit_of(name)) for name in names] == [7, 7, 7]
+
+
+def test_each_machine_has_its_share_of_the_variables(team: Team) -> None:
+    fleet = team.fleet
+    in_force = record_of(fleet).variables
+    names = frozenset(("KEY", "PASSWORD", "UNUSED"))
+
+    assert [StoredShares(host.private).read(in_force) for host in (fleet.m1, fleet.m2)] == [
+        Share({"PASSWORD": "sample"}, names, ("secrets",)),
+        Share({"KEY": "sample-key"}, names, ("secrets",)),
+    ]
+
+
+def test_rollbacks_return_to_the_current_release_and_then_to_the_previous(team: Team) -> None:
+    assert team.deploy(rollback=True), team.fleet.output
+    assert (team.code, team.fleet.events) == ({"b"}, ["apply"])
+
+    assert team.deploy(rollback=True), team.fleet.output
+    assert (team.code, team.builds) == ({"a"}, [])
+
+
+def test_incomplete_release_is_shipped_again_with_the_stored_variables(team: Team) -> None:
+    assert team.deploy(), team.fleet.output
+
+    assert (team.code, len(team.builds)) == ({"c"}, 2)
+    (variables,) = team.fleet.m2.private.glob("web@*.env")
+    assert "sample-key" in variables.read_text()
+
+
+def test_shipped_manifest_notices_a_changed_file(team: Team) -> None:
+    (release_with(team.fleet, "b") / "code").write_text("edited")
+
+    with pytest.raises(Rejected, match=r"Somebody has changed .*/code on the machine"):
+        team.deploy(rollback=True)
+
+
+def test_units_and_a_running_command_give_the_stored_firewall_rules(team: Team) -> None:
+    host = team.fleet.current = team.fleet.m2
+    file = host.root / "etc/waypost-neighbors.nft"
+    stored = file.read_text()
+    file.unlink()
+
+    neighbors.protect(host.root)
+
+    assert file.read_text() == stored
+    assert stored.count(" . 900") == 2

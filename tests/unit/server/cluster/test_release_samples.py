@@ -4,16 +4,22 @@ import shutil
 import time
 from pathlib import Path
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 import waypost
 from tests.support.nodes import LocalServer, running_server
 from tests.support.paths import SAMPLES
 from tests.support.release_sample import PARTS, token_of
 from tests.support.secured import bearer
+from waypost._protocol.access.holder_certificates import holder_key, holder_stamps
+from waypost._protocol.versions import V1, V2
+from waypost._server.cluster.data_directory import DirectoryIdentity
 from waypost._server.cluster.inspection import inspect_directory, inspect_snapshot
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
+from waypost._server.engine.etcd.layout import Current
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +55,26 @@ async def check_lasting_state(server: LocalServer, part: str) -> None:
     (await server.client.delete(f"{path}/instances/owned", headers=token)).raise_for_status()
 
 
+async def check_state_of_version_2(server: LocalServer, part: str) -> None:
+    catalog = server.node.catalog
+    record = catalog.applications[part].record
+    placement = record.programs[part].machines["m1"]
+    assert (record.id, record.origin, record.variables) == ("2e" * 8, "shop", "3f" * 8)
+    assert record.releases[0].previous == f"/var/lib/waypost-releases/{part}/aaaaaaaaaaaa"
+    assert (placement.machine_id, placement.former_names) == ("1d" * 8, ("m0",))
+
+    # The tokens of m2 and m3 have ended, but only m2 was left out, which ends its certificates.
+    identity = catalog.identities.by_name[part]
+    keys = [holder_key(replace(identity.credentials[0], holder=name)) for name in ("m2", "m3")]
+    left_out, moved = (identity.former_holders[key] for key in keys)
+    assert 0 < left_out.ended_ms == left_out.departed_ms == moved.departed_ms
+    ends = [int(stamp.rpartition("/")[2]) for stamp in holder_stamps(identity).values()]
+    assert sorted(ends) == [0, 0, left_out.ended_ms]
+    for machine in "m2", "m3":
+        token = bearer(token_of(f"{part}-on-{machine}"))
+        await server.request(f"/api/v1/services/{part}", 401, headers=token)
+
+
 def test_current_version_has_a_sample() -> None:
     assert list(SAMPLES.glob(f"{waypost.__version__}*.zip"))
 
@@ -77,3 +103,16 @@ async def test_node_serves_the_sample_years_later(
             await check_lasting_state(server, part)
             if sample.name != WITHOUT_APPLICATIONS:
                 assert server.node.catalog.applications[part].record.deploy == 1
+            if not sample.name.startswith("1.0."):
+                await check_state_of_version_2(server, part)
+
+        assert (server.node.catalog.version == V1) == sample.name.startswith("1.0.")
+
+
+@pytest.mark.parametrize("sample", ["1.1.0.zip"], indirect=True)
+def test_new_registry_has_its_initial_cluster_version(sample: Path) -> None:
+    identity = (sample / "data/identity.json").read_bytes()
+    current = msgspec.json.decode((sample / "etcd-current.json").read_bytes(), type=Current)
+
+    assert msgspec.json.decode(identity, type=DirectoryIdentity).initial_version == V2
+    assert (current.initial_version, current.has_log) == (V2, False)
