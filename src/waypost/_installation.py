@@ -30,7 +30,7 @@ class RestartNeededError(ImportError):
 class Installation:
     """The state of the package's directory when this process first imported from it.
 
-    The *stamp* of a file is its modification time and size.
+    A file is stamped with its modification time and size.
     """
 
     def __init__(self, directory: str) -> None:

@@ -1,7 +1,7 @@
 """An application as its ``services.toml`` describes it, for all commands that read the file.
 
 An *application* is the programs of one file. Its name is its *source*, under which the registry
-stores the file's *entries*: its declared services, workers, jobs, identities and trust rules.
+stores the file's configuration entries.
 
 A *program* is a service, a worker or a job with a command. Only the machines read its table, and
 each of its processes is a *replica*. A job without a schedule is a *one-time job*.

@@ -1,10 +1,10 @@
 """The order in which the programs of a file start.
 
-A program *needs* the services that it calls, and the programs in its ``after``. It normally
-starts after everything that it needs, directly or through other programs. If programs need each
-other in a cycle, that is impossible, and ``prerequisites`` decides which of them wait.
+A program needs the services that it calls, and the programs in its ``after``. It normally starts
+after everything that it needs, directly or through other programs. If programs need each other in a
+cycle, that is impossible, and ``prerequisites`` decides which of them wait.
 
-A job *follows* the services in its ``after``, and those that the jobs in its ``after`` follow.
+A job follows the services in its ``after``, and those that the jobs in its ``after`` follow.
 
 All programs and services are identified by their full names, which include the namespace.
 """

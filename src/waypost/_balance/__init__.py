@@ -4,8 +4,8 @@ A *pool* (``ServicePool``) balances one service for one consumer. It tracks each
 *endpoint*: the record, with this consumer's statistics about it. A *policy* chooses among
 endpoints. An *outlier* is an instance that fails more often or responds more slowly than its peers,
 and an *ejection* takes it out of use until a set time. An endpoint's *share* is the fraction of its
-normal traffic that it gets, which an ejection, overload, slow start or another zone reduces. A
-*digest* is the hash of a call's affinity key, or None if the call has no key.
+normal traffic that it gets, which an ejection, overload, slow start or another zone reduces. An
+*affinity digest* is the hash of a call's affinity key, or None if the call has no key.
 
 The three steps of a pool are all in ``pool``:
 

@@ -1,8 +1,8 @@
 """The retry budget, which limits the retries while many instances of a service fail.
 
 A retry helps if only some instances fail. If all of them do, it just adds load. An instance counts
-as *failing* if a call to it has recently failed or timed out. ``RetryBudget.judge_retry``
-decides about each retry in three steps:
+as failing if a call to it has recently failed or timed out. ``RetryBudget.judge_retry`` decides
+about each retry in three steps:
 
 1. If at most three instances are failing, and at most half of them, the retry is allowed.
 2. If some instances are likely to work, the retry is allowed, and should go to one of those.

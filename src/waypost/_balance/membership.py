@@ -4,7 +4,7 @@ There are three sets of endpoints, each of which is a part of the one before:
 
 1. The *known* endpoints are those of all registered instances.
 2. The *expected* ones are meant to get calls, whether or not they are healthy.
-3. The *usable* ones may get calls now. A suspect instance may still work, so it is usable if no
+3. The usable ones may get calls now. A suspect instance may still work, so it is usable if no
    healthy instance can replace it.
 """
 

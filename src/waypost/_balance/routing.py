@@ -5,7 +5,8 @@ give each version of the best tier a share of the calls. For example, with the s
 ``{"v1": 90, "v2": 10}`` and a rejected "v3", the best tier is v1 and v2, and v3 is a lower tier.
 
 A first attempt goes to the best tier. A retry stays there too, unless it has tried all instances of
-that tier and all of them are suspect. A suspect instance that gets only retries is a *reserve*.
+that tier and all of them are suspect. A suspect instance that gets only retries is a *retry
+reserve*.
 
 A pick needs no lock, because a group is published only after its policy has instances, and a
 published ``Versions`` object is never changed.

@@ -1,9 +1,9 @@
 """The *working set*: the instances that a consumer calls now, so that it reuses connections.
 
 A consumer that spread a few calls over hundreds of instances would open a new connection for almost
-every call. It therefore keeps the instances in a random order, and calls only the first few, which
-are the *members* of the set. From time to time the set is *rotated*: the first instance moves to
-the end, and the next one joins.
+every call. It therefore keeps the instances in a random order, and calls only the first few, the
+members of the set. From time to time the set is *rotated*: the first instance moves to the end, and
+the next one joins.
 
 A larger set spreads the load more evenly. A smaller one calls each member more often, so that its
 connections stay open. Every few calls, the size is adapted to the average calls in flight::
@@ -14,7 +14,7 @@ For example, 100 calls per second that take 5 ms each make 0.5 calls in flight, 
 members. ``needed_size`` has two exceptions, which depend on whether a new connection is expensive.
 
 The set must not change how the calls are divided between zones, between weights, or between new and
-old instances. The instances are therefore sorted into *buckets* of interchangeable ones, and each
+old instances. The instances are therefore sorted into buckets of interchangeable ones, and each
 bucket has its own members, which get the calls of the whole bucket. For example, if 90 instances
 have the weight 1 and 10 have the weight 9, each of the two buckets still gets half of the calls.
 

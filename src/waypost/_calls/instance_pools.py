@@ -7,9 +7,9 @@ Each HTTP or gRPC client has one ``InstancePools``, with this structure::
             _Entry       one for each pair of a target and a destination; it holds one pool
         _Shortcut        one for each target; it caches the entry that the target used last
 
-A *target* is what a call asks for: an instance, and the name and the port in the caller's URL. A
-*destination* is how to connect for it: the address, the name that TLS verifies, and so on. A target
-gets a new destination if the instance registers another port, or the certificate is renewed.
+A *pool target* is what a call asks for: an instance, and the name and the port in the caller's URL.
+A *destination* is how to connect for it: the address, the name that TLS verifies, and so on. A
+target gets a new destination if the instance registers another port, or the certificate is renewed.
 
 A pool is closed for one of these reasons, but never while it has a call in flight:
 

@@ -16,7 +16,7 @@ The host of a URL is either a service or an *ordinary host*, which is called wit
 The case of a host and a trailing dot make no difference, and a scheme's default port is the same as
 no port (RFC 9110, section 4.2.3).
 
-A *candidate* is a service and a tag that a host may refer to. For example,
+A host may refer to several candidates, each a service and a tag. For example,
 ``v2.orders.service.consul`` has two: the service "v2.orders", and "orders" with the tag "v2".
 """
 

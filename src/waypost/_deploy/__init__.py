@@ -16,7 +16,8 @@ side of ``waypost exec`` and ``waypost logs``. They share the modules beside thi
    boot would not start it (``on_machine/installation``). The trials that begin together are a
    *wave*. For a service, the lead fetches the registry's verdict (``on_machine/registry_client``).
 4. Each machine *accepts* a healthy version, so that a boot starts it. The record then gets a
-   *placement*, which says which version of the program that machine runs.
+   *placement*, which says which version of the program that machine runs. It is *retired* once the
+   program must stop there.
 5. After the last step, the lead applies services.toml to the registry, and the whole release is
    accepted. After a failure, the deploy *withdraws*: it removes all trials.
 

@@ -147,12 +147,12 @@ after_fork(_elections.clear)
 class Election:
     """Finds or becomes the registrar of one instance, on behalf of this process.
 
-    Each observer of the instance in this process (see ``observer``) is a *member*. A member calls
-    ``join`` when its server begins to serve, ``find_or_become_registrar`` whenever it needs to
-    connect to the registrar, and ``leave`` when its server stops.
+    The election's members are the observers of the instance in this process (see ``observer``).
+    Each calls ``join`` when its server begins to serve, ``find_or_become_registrar`` whenever it
+    needs to connect to the registrar, and ``leave`` when its server stops.
 
-    The last member to leave hands over or ends the instance. The process is then *retired*, which
-    means that it never becomes the registrar again, and ``has_ended`` is set.
+    The last member to leave hands over or ends the instance. The process then retires: it never
+    becomes the registrar again, and ``has_ended`` is set.
     """
 
     def __init__(self, settings: InstanceSettings, workers: Workers) -> None:

@@ -1,7 +1,7 @@
 """The hook of an application: its service name, its settings and its request meter.
 
 The user adds a hook *in code* by wrapping one application. Otherwise, Waypost patches the server
-library, which adds an *automatic* hook with the name that ``waypost run`` or ``waypost.instrument``
+library, which adds an *automatic hook* with the name that ``waypost run`` or ``waypost.instrument``
 has given.
 """
 

@@ -43,7 +43,7 @@ class ReusableTls(Connection):
     2. Half ended: one direction has ended, in either order. ``end_output`` ends this side's, and
        ``_end_input`` the peer's. If the program closes the use, ``detach_use`` also clears
        ``_use``, and the connection only waits for the peer's end.
-    3. *Spare*: the direction that ends second calls ``_finish``. Another use can then begin.
+    3. Spare: the direction that ends second calls ``_finish``. Another use can then begin.
 
     The proxy checks each member of ``open_connections`` regularly, and closes them when it stops.
     During a use, the program's protocol is a member in place of this connection.

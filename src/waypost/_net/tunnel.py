@@ -77,7 +77,7 @@ class Tunnel:
     """Passes the data, the half-close or the reset of each end to the other end.
 
     A subclass can inspect the bytes by overriding ``observe``. If nothing needs to see them,
-    ``start_unobserved`` is faster, because each end then writes directly to the other, its *sink*.
+    ``start_unobserved`` is faster, because each end then writes directly to the other, as its sink.
     """
 
     def __init__(self, client: TunnelEnd, server: TunnelEnd) -> None:

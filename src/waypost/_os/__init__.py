@@ -5,5 +5,5 @@ opens on the event loop in ``client_thread``, which ``threads`` runs on a real t
 pauses during a fork. Its background work runs as ``tasks``, and logs through ``safe_logging``.
 
 A *hub* is the event loop that gevent creates for each thread that uses it, and that runs the
-greenlets. A *fault* is an unexpected exception in Waypost's own code.
+greenlets. An *internal fault* is an unexpected exception in Waypost's own code.
 """

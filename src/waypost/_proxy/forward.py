@@ -131,9 +131,10 @@ class Call(Protocol):
 class Forwarder:
     """Receives a caller's request, and sends it to the attached attempt.
 
-    An attempt is *attached* for as long as its stream to the instance is open. ``send`` attaches
-    it, and ``detach`` is due when both messages are complete, or when the stream fails, is aborted
-    or becomes a tunnel. While no attempt is attached, the request is only buffered.
+    An attempt stays attached to the request for as long as its stream to the instance is open.
+    ``send`` attaches it, and ``detach`` is due when both messages are complete, or when the stream
+    fails, is aborted or becomes a tunnel. While no attempt is attached, the request is only
+    buffered.
 
     Attributes:
         size: The number of bytes of the request's body that have arrived.

@@ -10,5 +10,5 @@ and stops it if the wrapper is killed. From a start to an end:
    server that ``_lifecycle`` registers. A hook may *state* that address in a message. A *scan*
    lists the listening sockets of all the program's processes, and needs no hook. ``mtls`` puts the
    inbound proxy in front.
-4. For a worker or a job, ``runs`` reports the start and the end of the process, which is one *run*.
+4. For a worker or a job, ``runs`` reports the start and the end of each run.
 """

@@ -2,7 +2,7 @@
 
 ``get_service_url`` returns a plain URL, which the caller later passes to ``call_service``. To fail
 over, that method must know the service behind the URL. The consumer therefore remembers its latest
-choice for each *origin*, which is the scheme, host and port of a URL.
+choice for each URL origin (the scheme, host and port).
 """
 
 import threading

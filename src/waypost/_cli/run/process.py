@@ -9,7 +9,7 @@ Any time before a child's start prolongs every restart, so the child starts firs
    returns ``attach``, an async function that later connects the event loop to the child.
 2. ``_start_registered`` or ``_start_unregistered`` creates the *follower*. This coroutine calls
    ``attach``, forwards signals to the program, and returns when the program has ended. It also
-   starts the *guard*, which stops a deployed program that a later deploy has superseded.
+   starts the guard that stops a deployed program that a later deploy has superseded.
 3. ``_run_event_loop`` runs the follower.
 4. ``_end_like_program`` turns the follower's result into the exit of this process.
 

@@ -16,9 +16,9 @@ objects, which receive each change at once, and the pools from which calls pick 
 5. A call picks from the pool, and passes each attempt to ``LiveService.begin`` and ``end``. The
    pool learns from the outcome, and ``traffic`` reports the counts to the registry.
 
-If the registry loses its data or is restored from a backup, it lacks instances that still run. A
-view *holds* them, which means that it keeps them while their providers register again. Those that
-have not returned when the hold ends are *lost*, and the pools still call them as suspects.
+If the registry loses its data or is restored from a backup, it lacks instances that still run.
+During a *view hold*, a view keeps them while their providers register again. Those that have not
+returned when the hold ends are *lost instances*, and the pools still call them as suspects.
 
 A *pause* is a time in which the process was frozen, as on a serverless platform or in a sleeping
 laptop. ``pauses`` makes the next call wait until the views are current again.

@@ -118,8 +118,7 @@ def _called_sites(entry: CachedService) -> set[str]:
 def outranks_backup(entry: CachedService | None, cluster: str, restored: Iterable[Record]) -> bool:
     """Return True if a cache entry is better than the records of a registry after a restore.
 
-    A record from a backup is *unconfirmed* until its provider has reconnected. The entry is better
-    if all of the following hold:
+    The entry is better than an unconfirmed record if all of the following hold:
 
     - The entry comes from before the restore, and so from another cluster id than ``cluster``.
     - The entry has a usable instance.

@@ -1,10 +1,10 @@
 """Lets HTTP libraries reuse a TLS connection to an inbound proxy, as outbound proxies do.
 
 A call without a session opens a connection, and so does every POST of a ``ServiceConsumer``. Here,
-such a connection is a *use* of a TLS connection, as ``_net/reusable_tls.py`` describes. That saves
+such a connection is a use of a TLS connection, as ``_net/reusable_tls.py`` describes. That saves
 the handshake and nothing else: the inbound proxy admits each use, and opens a new connection to its
-program for it. The request is sent only after the proxy has confirmed both, so a *spare* that turns
-out to be dead loses no request.
+program for it. The request is sent only after the proxy has confirmed both, so a TLS spare that
+turns out to be dead loses no request.
 """
 
 import asyncio

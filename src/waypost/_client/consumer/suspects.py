@@ -101,11 +101,11 @@ class _FailedConnections:
 
     A failure at 9.5 s would count too (see ``MARGIN_MS``), but one at 8.0 s would not.
 
-    While the registry is down, the failure of an instance that is not suspect yet is *deferred*: it
-    counts only once the registry has been back for ``RECONNECT_S``. Suppose that a power failure
-    has stopped all machines, and a provider works again before the registry does. The registry then
-    reports the instance as suspect until the provider reconnects. If the old failure counted at
-    once, the consumer would stop calling an instance that works.
+    While the registry is down, the failure of an instance that is not suspect yet counts only once
+    the registry has been back for ``RECONNECT_S``. Suppose that a power failure has stopped all
+    machines, and a provider works again before the registry does. The registry then reports the
+    instance as suspect until the provider reconnects. If the old failure counted at once, the
+    consumer would stop calling an instance that works.
     """
 
     def __init__(self, on_deferral_ended: Callable[[], None]) -> None:

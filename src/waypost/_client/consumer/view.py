@@ -8,14 +8,14 @@ The view also hides a loss of the registry's data, as after the restart of an in
 
 1. A snapshot arrives with a new cluster id. The view holds the instances that the snapshot lacks:
    it keeps its own records of them, and reports no removal.
-2. The providers register again. Each such instance is *released*, and so is no longer held.
+2. The providers register again. That releases each such instance from the hold.
 3. ``LiveView``, which has the timer, calls ``end_hold``. That removes the instances that are still
    held.
 
 If the registry was restored from a backup, the snapshot in step 1 also lists instances whose
-providers have not reconnected yet. If such an instance is callable, its record is called *awaited*.
-An awaited record does not release an instance, because it is older than the view's own record. It
-is set aside, and replaces the view's record in step 3.
+providers have not reconnected yet. If such an instance is callable, it has an *awaited record*. An
+awaited record does not release an instance, because it is older than the view's own record. It is
+set aside, and replaces the view's record in step 3.
 
 Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
 the keys of ``records``.

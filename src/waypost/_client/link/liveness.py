@@ -4,14 +4,14 @@ A node can hang, or a network can drop all packets, without closing the TCP conn
 detects this by measuring the node's *silence*, which is the time since it last received data. The
 node chooses the two intervals in the handshake: ``ping_ms`` (1 s) and ``deadline_ms`` (5 s).
 
-A connection is *busy* while the client expects data, and *idle* otherwise. The node pings an idle
+A connection is *busy* while the client expects data, and idle otherwise. The node pings an idle
 client every 3 s. An idle client waits for those pings instead of sending its own, so that its
 process wakes up less often. If the last data arrives at 0 s, these are the times:
 
     busy    idle
     1 s     3.5 s   The client sends a ping.
-    2 s     4.5 s   The node is *silent*, and the client looks for another node.
-    5 s     7.5 s   The node is *dead*, and the client closes the connection.
+    2 s     4.5 s   The client considers the node silent, and looks for another one.
+    5 s     7.5 s   The client considers the node dead, and closes the connection.
 
 The client's own process can stall too, and then does not read the node's data. The time by which a
 periodic check runs late therefore does not count as silence.

@@ -2,7 +2,7 @@
 
 A client wants to leave its node if the node is stopping, is silent or keeps returning errors, or if
 another node was recommended to balance the load. The client then *searches* for a node that has a
-leader. The connection to that node is the *successor* of the current connection.
+leader. The connection to that node becomes the successor of the current one.
 
 Searches fail for as long as the cluster has no quorum, and their TLS handshakes load the nodes that
 are trying to elect a leader. After a failed search, the client therefore waits longer before each

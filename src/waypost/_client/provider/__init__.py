@@ -1,9 +1,9 @@
 """Registers instances and keeps them registered.
 
 A client keeps the *desired state* of its instances: what it wants the registry to store. A command
-is *due* while the registry has not acknowledged the desired state of its instance. The client's
-session is *attached* once the node has accepted an ATTACH request on the current connection.
-Traffic on that connection then renews the lease.
+is *due* while the registry has not acknowledged the desired state of its instance. An ATTACH
+request attaches the client's session on the current connection. Traffic on that connection then
+renews the lease.
 
 ``Registry.register`` takes this path:
 

@@ -13,14 +13,11 @@ forward their protocols in the same way, and share the cache.
 
 Terms:
 
-- A *report* is the agent's heartbeat, which opens and renews its session.
-- The *listing* is the catalog's list of the instances and checks on this machine.
-- A *tunnel* is a connection to the node's native port that carries HTTP requests or an xDS stream.
-  A *link* is a further connection for native requests.
+- A *side link* is a further connection to the node for native requests.
 - A *lookup* is a read that finds services or their instances.
 - The *default token* is the token that the agent lends to clients that send none.
 - The *journal* has the latest request about each service, check and maintenance flag of this
-  machine, which is the request's *subject*. A request is *pending* while the registry may lack it,
+  machine, which is the *request subject*. A request is *pending* while the registry may lack it,
   and *confirmed* once the registry has applied it.
 - A *position* is the number of an arrival or a confirmation in the journal. One counter numbers
   both, so the order of any two events is known.

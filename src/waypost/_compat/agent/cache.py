@@ -2,7 +2,7 @@
 
 The space is divided fairly. A full cache evicts in this order:
 
-1. The *abandoned* entries, which cannot be refreshed and have not been requested for an hour.
+1. The abandoned entries, which cannot be refreshed and have not been requested for an hour.
 2. The responses to made-up names, such as "not found", of the clients without a token.
 3. The entries of the largest tenant, by their ``Rank`` and then the least recently used first.
 

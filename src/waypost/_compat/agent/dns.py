@@ -6,8 +6,8 @@ a reply from its cache (see ``dns_cache``), which RFC 8767 calls serving stale d
 For some names, the node must wait for an upstream DNS server. Such slow queries must not delay the
 others, so there are three queues, each with its own connection:
 
-1. Every query starts in the *internal* queue. If the node would need an upstream server, it says
-   so instead of answering, and the agent sends the query again in one of the other two queues.
+1. Every query starts in the queue for internal names. If the node would need an upstream server, it
+   says so instead of answering, and the agent sends the query again in one of the other two queues.
 2. The *external* queue has the queries for names outside the registry.
 3. The *host names* queue has the queries for services whose instances were registered with a host
    name instead of an IP address.

@@ -2,9 +2,9 @@
 
 There are two kinds of entries:
 
-- A *copy* is the node's complete answer to a question, from which the agent can build a reply of
-  any size. It is refreshed in the background. The agent sends the *digest* of its copy with each
-  query, so that the node can omit a copy that the agent already has.
+- An *answer copy* is the node's complete answer to a question, from which the agent can build a
+  reply of any size. It is refreshed in the background. The agent sends the digest of its copy with
+  each query, so that the node can omit a copy that the agent already has.
 - A *verbatim* entry is a DNS reply as it arrived. It is stored if the node provides no copy, as for
   an external name. It serves only the same query again, and is never refreshed.
 

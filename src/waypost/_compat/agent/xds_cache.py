@@ -15,8 +15,8 @@ An entry's key is a token key and a subject. The subject has the namespace and t
 
 An entry's account only says whose share of the cache the entry uses.
 
-The node reports a change counter for each service about once per second. An entry's *stamp* is the
-counter's value when the entry was fetched, and the agent calls ``refresh`` when the two differ.
+The node reports a change counter for each service about once per second. The agent calls
+``refresh`` when that differs from an entry's counter stamp.
 """
 
 import time

@@ -9,10 +9,10 @@ renders them. ``state`` holds the caches that the handlers share.
 
 Terms:
 
-- A *node* is Consul's term for a machine. Consul's services are Waypost's instances, and its
-  datacenters are Waypost's sites.
+- Consul's nodes are machines, its services are Waypost's instances, and its datacenters are
+  Waypost's sites.
 - A *form* is the struct into which a request's body is decoded.
-- An *entry* is one instance in the response of ``health/service`` or ``catalog/service``.
+- A *service entry* is one instance in the response of ``health/service`` or ``catalog/service``.
 - A *blocking query* is a request that waits until its data changes. A *topic* stands for that data:
   it has an index that grows with each change, and wakes the waiting queries.
 - A check's *parent* is the instance or the node to which the check belongs.

@@ -102,8 +102,8 @@ def build_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: 
 def _with_origin(call: Call, check: Check) -> Check:
     """Return the check with its field ``registered_from`` set.
 
-    The field records the check's *origin*, which limits the addresses that the check may connect
-    to. The origin is the client's address, or ``ANYWHERE`` for no limit.
+    The field records the check's origin, which limits the addresses that the check may connect to:
+    the client's address, or ``ANYWHERE`` for no limit.
     """
     forwarder = call.forwarding_agent
     opens_connection = check.kind in DIALLED_KINDS

@@ -19,8 +19,9 @@ An empty result carries the current revision as its index. That is at least the 
 deletion, so no tombstones are needed.
 
 A service with instances at other sites is an exception, because no single revision orders its
-changes. It has a *timed* index instead, which ``spill_over`` builds from a time and a checksum.
-Timed indexes are at least ``TIMED``, and a query never waits for the node to reach one.
+changes. It has a *timed index* instead, which ``spill_over`` builds from a time and a checksum.
+Timed indexes are at least ``TIMED``, and smaller ones are revisions. A query never waits for the
+node to reach a timed index.
 
 Waking a query only queues it, and it checks its topic in a later time slice (see ``scheduler``).
 

@@ -1,7 +1,7 @@
 """Render health checks in Consul's JSON format.
 
 Consul clients judge an instance only by its checks and those of its node (its machine). Besides the
-*stored* checks that clients have registered, responses therefore have *synthetic* checks:
+stored checks that clients have registered, responses therefore have *synthetic* checks:
 
 - ``serfHealth``, which clients expect on every node. The synthetic one always passes. Only an agent
   or an external monitor can make a node fail, by registering that check.

@@ -130,9 +130,9 @@ async def _all_checks(call: Call, status: str, test: Test) -> list[bytes]:
     """List the checks of all nodes and instances whose status is "passing", or "any".
 
     The list for "any" needs care if a node has stopped responding. Its checks are then critical,
-    and all its instances are suspect. Waypost still sends calls to those that no healthy instance
-    can replace, the *fallbacks*. But Fabio, a load balancer that reads this list, drops every
-    instance on a node with a critical check. Therefore:
+    and all its instances are suspect. Waypost still sends calls to the fallbacks among them. But
+    Fabio, a load balancer that reads this list, drops every instance on a node with a critical
+    check. Therefore:
 
     1. A node that runs a fallback is shown as if it were still responding.
     2. The other suspect instances report the failure in a check of their own.

@@ -8,9 +8,10 @@ service. Three things then need special rules:
    for that service. ``with_job_permission`` gives it the permission for one write.
 2. When a task restarts, Nomad 1.11.3 removes the service and registers it again with its own token.
    ``acting_as_job`` attributes that registration to the job.
-3. Nomad finds services and checks by id. Another tenant on the machine could register a *copy* with
-   the same id, for example a failing check that makes Nomad restart the job's task. Nomad therefore
-   sees only the *original* of each id, which ``originality`` and ``original_check`` recognize.
+3. Nomad finds services and checks by id. Another tenant on the machine could register another entry
+   with the same id, for example a failing check that makes Nomad restart the job's task. Nomad
+   therefore sees only the original entry of each id, which ``originality`` and ``original_check``
+   recognize.
 
 Source: ``sync`` in Nomad's ``command/agent/consul/service_client.go``.
 """

@@ -73,8 +73,6 @@ class SpillTopic:
     """A topic for the instances that a service name resolves to, at any site.
 
     ``here`` is the topic for the local instances, and ``since`` is the index that the client sent.
-    An index is *timed* if it consists of a time and a checksum. Such indexes start at ``TIMED``,
-    and smaller ones are revisions.
     """
 
     def __init__(

@@ -126,9 +126,9 @@ class Table:
 class DigestTable(Table, Generic[_Digest]):
     """A topic for one property of all services, such as their tags or their nodes.
 
-    A service's *digest* is the value of that property, or a hash of it. The table stores the digest
-    of each service, and its index is the revision at which a digest last changed. Removing a
-    service advances the index to the current revision.
+    The table stores the value of that property, or a hash of it, as the digest of each service, and
+    its index is the revision at which a digest last changed. Removing a service advances the index
+    to the current revision.
 
     The table is refreshed on each request, and shortly after each change while queries are waiting.
     As a result, changes to other properties wake no queries, and an unused table costs nothing.

@@ -5,9 +5,8 @@ is committed to the log as a single command, and the catalog decides whether eac
 succeeds. The only lookup done here is for a service without an address. It inherits its node's
 address, taken from an earlier operation in the transaction or from the catalog.
 
-A *step* is one entry of the request, as the client sent it. It is converted to an *operation* of
-the registry. A *miss* is the catalog's reason why an operation failed. The entry point is
-``transact``.
+Each step of the request, as the client sent it, is converted to an *operation* of the registry. A
+*miss* is the catalog's reason why an operation failed. The entry point is ``transact``.
 
 The lowercase error messages are Consul's own and must not be reworded.
 

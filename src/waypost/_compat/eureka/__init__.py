@@ -6,9 +6,9 @@ a read, ``catalog_view`` assembles the response from one cached ``application_vi
 
 Terms:
 
-- An *application* is Eureka's term for a service, and its *regions* are Waypost's sites.
-- An instance reports its own status. An *override* replaces that status, and is usually set by an
-  operator.
+- Eureka's applications are Waypost's services, and its *regions* are Waypost's sites.
+- An instance reports its own status. A *status override* replaces that status, and is usually set
+  by an operator.
 - A *delta* is the response that lists the changes of the last three minutes.
 """
 

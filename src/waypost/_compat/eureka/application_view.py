@@ -4,9 +4,9 @@ Eureka consumers call every instance that is ``UP``, so the status must express 
 
 - A suspect instance is shown as ``DOWN`` if its service has healthy instances, and otherwise as
   ``UP``.
-- A *spare* is a healthy instance that gets no calls because of a traffic split. It is shown as
-  ``UNKNOWN``, because a Spring provider reports its listed status as its own health, and ``DOWN``
-  or ``OUT_OF_SERVICE`` would fail its liveness probe.
+- A healthy instance that gets no calls because of a traffic split is shown as ``UNKNOWN``, because
+  a Spring provider reports its listed status as its own health, and ``DOWN`` or ``OUT_OF_SERVICE``
+  would fail its liveness probe.
 
 The encoded instances are kept in the shared cache, ``registry.reads.encodings``. Changing one
 instance out of 10,000 only requires encoding that instance.

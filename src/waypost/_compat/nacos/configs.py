@@ -1,7 +1,7 @@
 """Store Nacos configurations as the keys ``nacos/public/GROUP/DATA-ID`` of their namespaces.
 
 The key's value is the content, and its flags identify the format. Nacos identifies a version of a
-configuration by the MD5 hash of its content. *Tenant* is Nacos's word for a namespace.
+configuration by the MD5 hash of its content. Nacos calls a namespace a "tenant".
 """
 
 from hashlib import md5

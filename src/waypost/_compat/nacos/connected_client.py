@@ -107,10 +107,10 @@ class ConnectedClient(GrpcConnection):
     each identified by its HTTP/2 stream id (``call``). A call takes one of three routes:
 
     1. Most queries are answered immediately, by ``_immediate_response``.
-    2. Most registrations take the *fast path*, which submits ("offers") the write directly to the
-       replicated log. The node reports the result by calling ``completed`` or ``failed``.
-    3. Any other call is *deferred* to ``_run_deferred``, which runs in an asyncio task. Writes of
-       instances wait in a queue for that, so that they stay in order.
+    2. Most registrations take the fast path of ``client_instances``. The node reports the result by
+       calling ``completed`` or ``failed``.
+    3. Any other call goes to ``_run_deferred``, which runs in an asyncio task. Writes of instances
+       wait in a queue for that, so that they stay in order.
 
     The first two routes exist because a task would double the cost of these frequent calls.
     """

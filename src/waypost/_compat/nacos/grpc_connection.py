@@ -147,8 +147,8 @@ class Stages:
 class GrpcConnection(asyncio.Protocol, ABC):
     """The server side of a gRPC connection. Subclasses interpret the messages.
 
-    A *call* is one gRPC request, and is identified by its HTTP/2 stream id. A client makes many
-    unary calls, and one long-lived call for the bidirectional stream.
+    A gRPC call is identified by its HTTP/2 stream id. A client makes many unary calls, and one
+    long-lived call for the bidirectional stream.
 
     ``data_received`` only queues chunks in ``Stages``, which later calls ``parse``,
     ``handle_events``, ``serialize`` and ``write`` in that order. A complete message is normally

@@ -110,9 +110,9 @@ def _signature(key: bytes, token_hash: bytes, payload: str) -> str:
 class ConnectionLogins:
     """The principals that use one connection.
 
-    The node's connection tracker enforces limits through *entries* (``ClientInfo`` objects). The
-    connection has its own entry from the start, which holds the buffered bytes. A request has one
-    of three kinds of principal:
+    The node's connection tracker enforces limits through its entries, which are ``ClientInfo``
+    objects. The connection has its own entry from the start, which holds the buffered bytes. A
+    request has one of three kinds of principal:
 
     - None is an anonymous client, while authentication is not enforced. It uses the own entry.
     - A principal without a token has the access that needs no login. It also uses the own entry.

@@ -10,8 +10,8 @@ three forms as a Waypost service name, which is lowercase::
     public     BILLING        orders   (none)      (none)      orders-HASH
 
 - The *literal* form exists in the default group. Lookups search it and the hashed form.
-- The *plain* form is the literal form, if that is DNS-compatible. Nacos clients register there.
-- The *hashed* form always exists. Nacos clients register there if the name has no plain form, or if
+- If the literal form is DNS-compatible, it is also the plain form, where Nacos clients register.
+- The hashed form always exists. Nacos clients register there if the name has no plain form, or if
   another Nacos name already uses it. In the latter case, the instance records the plain form in its
   metadata as an *alias*.
 

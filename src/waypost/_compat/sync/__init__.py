@@ -9,8 +9,8 @@ Terms:
 
 - A *copy* is an instance that a sync has written. An *original* is one that a provider has
   registered itself, and a copy's original is the instance in the source registry.
-- A copy's *path* lists the registries that it came through, starting with its *origin*, in which it
-  was first registered.
+- A copy's *path* lists the registries that it came through, starting with its *origin registry*, in
+  which it was first registered.
 - An instance has *migrated* if its provider now registers it in the target instead of in the
   source.
 

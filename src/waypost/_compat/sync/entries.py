@@ -122,10 +122,7 @@ def digest(text: str) -> str:
 
 
 def flat_meta(instance: Instance) -> dict[str, str]:
-    """Return the metadata, with additional keys for the tags and the facts.
-
-    The *facts* are well-known fields such as the version and the zone (see ``_compat.facts``).
-    """
+    """Return the metadata, with additional keys for the tags and the facts."""
     tags = ",".join(instance.tags)
     return instance.meta | facts_of(instance) | ({"tags": tags} if tags else {})
 

@@ -9,17 +9,17 @@ on other streams, which ``report_streams`` reads.
 
 Terms:
 
-- A resource's *kind* is LDS (listeners), RDS (routes), CDS (clusters) or EDS (endpoints). A client
+- A *resource kind* is LDS (listeners), RDS (routes), CDS (clusters) or EDS (endpoints). A client
   subscribes to resources by name, or to all of a kind with a *wildcard*.
 - A *locality* is a weighted group of endpoints, named by a region, a zone and a sub-zone. A
   service's *assignments* are its localities as encoded for xDS.
-- A name is *dirty* if its resource may have changed since it was last sent. Each *step* looks up a
-  limited number of dirty names, so that it does not block the event loop for long.
+- A name is *dirty* if its resource may have changed since it was last sent. Each step of a stream
+  looks up a limited number of dirty names, so that it does not block the event loop for long.
 - A response is *outstanding* until the client accepts it (ACK) or rejects it (NACK).
 - A *receipt* confirms that a client has accepted the current state of some resources. The drain of
   an instance waits for a receipt from each stream that subscribes to its service's endpoints.
-- The *cost* of reading a report estimates its CPU time, in units of the time to read one entry of
-  an access log.
+- The *reading cost* of a report estimates the CPU time to read it, in units of the time for one
+  entry of an access log.
 """
 
 from waypost._extensions import Command, Extension

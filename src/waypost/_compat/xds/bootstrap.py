@@ -1,8 +1,8 @@
 """The ``waypost xds-bootstrap`` command, which prints the xDS bootstrap file for a gRPC client.
 
-The file lists servers, and each has a *target*, which is a name, an address or a list of addresses.
-A client fails over between the addresses of one target. It tries the next server only while it has
-no resources, so a running client stays with its first target.
+The file lists servers, and the target of each is a name, an address or a list of addresses. A
+client fails over between the addresses of one target. It tries the next server only while it has no
+resources, so a running client stays with its first target.
 
 Only Python and Node accept a target that lists addresses, and only Python and Go read the
 certificates. The command warns about the limits of each file.

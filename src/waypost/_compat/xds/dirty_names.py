@@ -1,6 +1,6 @@
 """Queue the names of the xDS resources that may have changed since they were last sent.
 
-A *pass* is a series of steps that ends when no name is left.
+A pass over the names takes as many steps as it needs to leave none.
 
 A ``dict[str, None]`` serves as a set that keeps its order.
 """

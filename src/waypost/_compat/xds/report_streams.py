@@ -162,9 +162,9 @@ class ReportBudget:
 class ReportStream:
     """Passes the calls that one stream reports to the node's traffic store.
 
-    ``run`` reads the messages, and the reader counts the calls in them. The first count begins a
-    *period*. One usual interval later, ``_report_regularly`` passes on the counts, which ends the
-    period. The usual interval is a setting of the traffic store.
+    ``run`` reads the messages, and the reader counts the calls in them. The first count begins the
+    report's period. One usual interval later, ``_report_regularly`` passes on the counts, which
+    ends the period. The usual interval is a setting of the traffic store.
     """
 
     def __init__(

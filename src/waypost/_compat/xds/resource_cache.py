@@ -203,8 +203,7 @@ class ResourceCache:
     """A node's cache of encoded resources, shared by all streams.
 
     ``find`` encodes and caches a resource, and ``forget`` removes it when its service changes.
-    Several resources of a service contain its *assignments*, which are its encoded endpoints. Those
-    come from an ``AssignmentCache``.
+    Several resources of a service contain its assignments, which come from an ``AssignmentCache``.
     """
 
     def __init__(

@@ -3,17 +3,17 @@
 A stream has up to four subscriptions, one for each kind. This module does no I/O or encoding.
 ``sotw`` and ``delta`` define how the two protocol variants interpret requests and build responses.
 
-Each call of ``take`` is one step. A subscription is *idle* if it has neither dirty resources nor an
-outstanding response.
+Each call of ``take`` is one step. A subscription is idle while it has neither dirty resources nor
+an outstanding response.
 
 Envoy must never have a route to a cluster that it cannot use, so a change is sent in this order:
 
 1. The new and the changed clusters.
-2. Their endpoints. Envoy needs those of a changed (*replaced*) cluster again, even if they are the
-   same as before.
+2. Their endpoints. Envoy needs those of a replaced cluster again, even if they are the same as
+   before.
 3. The routes, once the client has acknowledged the new clusters.
-4. The removal of the clusters that the routes no longer use (*retired* clusters), once the client
-   has acknowledged the routes.
+4. The removal of the retired clusters, which the routes no longer use, once the client has
+   acknowledged the routes.
 
 The ``cluster_order`` of the CDS subscription records which of these actions are pending.
 """

@@ -1,8 +1,8 @@
 """Fan out the changes from one registry watch to all open xDS streams.
 
-Changes are delivered in *rounds*. A round is one pass that notifies all affected streams. It wakes
-only a few streams per event loop iteration, and is followed by a pause at least as long as the
-round itself. Pushing to thousands of clients therefore adds little latency to other requests.
+Changes are delivered in rounds, each of which notifies all affected streams. A round wakes only a
+few streams per event loop iteration, and is followed by a pause at least as long as the round
+itself. Pushing to thousands of clients therefore adds little latency to other requests.
 
 Every change is passed to the ``touch`` method of every open stream.
 """

@@ -4,8 +4,8 @@ The leader keeps a ``Progress`` for each peer. ``flush`` sends each peer the ent
 ``on_ack`` records the peer's response, and ``committed`` derives the commit index from those
 responses. Only durable entries count toward a quorum, even on the leader itself.
 
-A round is *confirmed* once a quorum has acknowledged it. That proves that this node was still the
-leader, so it may serve the reads that arrived before the round began.
+A quorum's acknowledgment confirms a round. It proves that this node was still the leader, so it may
+serve the reads that arrived before the round began.
 
 A confirmed round also shows that the leader's data was up to date when the round began. The leader
 records that time in ``state.freshness``, and passes it on in each append, so that every member can
@@ -164,10 +164,10 @@ class Progress:
 class LeadershipTransfer:
     """Hands over the leader's role, on request or because the leader's disk has a problem.
 
-    The leader chooses a *target* and rejects new proposals, so that the target can catch up. Once
-    the target has the whole log, a ``Handoff`` message tells it to start an election immediately.
-    The leader abandons a transfer that has not succeeded within the election timeout. See Ongaro's
-    Raft thesis, section 3.10.
+    The leader chooses a member as its target and rejects new proposals, so that the target can
+    catch up. Once the target has the whole log, a ``Handoff`` message tells it to start an election
+    immediately. The leader abandons a transfer that has not succeeded within the election timeout.
+    See Ongaro's Raft thesis, section 3.10.
     """
 
     __slots__ = (

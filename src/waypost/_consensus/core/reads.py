@@ -1,14 +1,14 @@
 """Linearizable reads without a log entry (ReadIndex, Ongaro's thesis, section 6.4).
 
 A leader may serve a read once it has confirmed that it was still the leader after the read arrived.
-Every append carries the latest *round* number, and acks echo it. When a quorum has acknowledged a
-round, the node was still the leader at the start of that round. Reads start only one round at a
-time, and reads that arrive in the meantime share the next round. Acks for an older round never
-confirm a newer round (etcd-io/raft#397).
+Every append carries the number of the latest round, and acks echo it. When a quorum has
+acknowledged a round, the node was still the leader at the start of that round. Reads start only one
+round at a time, and reads that arrive in the meantime share the next round. Acks for an older round
+never confirm a newer round (etcd-io/raft#397).
 
 The read index is the commit index when the read arrived, or the leader's barrier if that is higher.
-The *barrier* is the index that a new leader must commit before it serves any read. Until then, its
-commit index may be lower than that of an earlier leader.
+The *leader's barrier* is the index that a new leader must commit before it serves any read. Until
+then, its commit index may be lower than that of an earlier leader.
 """
 
 from collections import deque

@@ -7,7 +7,7 @@
 2. If a quorum agrees, the member becomes a candidate. It stores its own promise on disk, and then
    requests the promises of its peers.
 3. If a quorum promises, the candidate becomes the leader. If its timer expires first, it starts
-   another pre-vote, but remembers the election as *overdue*. Late promises can still win it.
+   another pre-vote, but remembers the election as overdue. Late promises can still win it.
 4. A leader steps down when it meets a higher ballot, or after 1.5 election timeouts without a
    quorum (CheckQuorum, thesis, section 6.2). Until then, its appends report the lost quorum, so
    that a better connected member can take over early (as in OmniPaxos, EuroSys 2023).
@@ -156,8 +156,8 @@ class Roles(ABC):
     role, and its ``leader`` is 0 while the member follows no one.
 
     All roles share ``_state``. Its ``journal`` stores the highest promised ballot on disk. A member
-    does not campaign while its disk is stalled, or while it is *damaged*, which means that it has
-    lost data that ``_repair`` must first restore from the peers.
+    does not campaign while its disk is stalled, or while it is damaged by a loss of data that
+    ``_repair`` must first restore from the peers.
     """
 
     def __init__(

@@ -5,7 +5,7 @@ silently dropped. It is replaced by a placeholder and listed as faulty, so that 
 from a peer.
 
 A lost entry is easy to notice, because entries are numbered. A lost note is not, so each gap raises
-three *doubts*, which later frames can clear:
+three doubts, which later frames can clear:
 
 1. The gap may have truncated or replaced the uncommitted entries before it. This doubt is cleared
    if the next entry repeats the checksum of its predecessor.

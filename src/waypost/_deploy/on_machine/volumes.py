@@ -47,7 +47,7 @@ _UNFINISHED: Final = "@unfinished"
 class Volumes:
     """The volumes and the temporary paths of one release, on a machine below ``root``.
 
-    A volume's user is *stored* in a file outside the volume. That user normally also owns the
+    A volume's user is stored in a file outside the volume. That user normally also owns the
     volume's folder, but a folder that was restored from a backup can belong to anybody.
     """
 

@@ -9,6 +9,6 @@
 
 A machine is *absent*, or *left out*, if the record gives it programs, but it is not in this deploy.
 
-A one-time job runs once for each *key*, which is its version or else the release folder.
+A one-time job runs once for each *job key*, which is its version or else the release folder.
 ``record.successes[job][key]`` lists the machines on which it has succeeded.
 """

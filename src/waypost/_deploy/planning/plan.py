@@ -295,7 +295,7 @@ class _Planner:
     def _with_batches(self, step: Step) -> Step:
         """Choose the machines on which a service, a worker or a scheduled job changes.
 
-        The machines of one *batch* start their replicas together, and the batches take turns.
+        The machines take turns in batches, each of which starts its replicas together.
         """
         local_specs = self._local_specs(step.name)
 

@@ -4,8 +4,9 @@ Such a machine was *renamed* if the record has its id under the other name, and 
 this deploy nor a live one elsewhere has that name. The record then gets the new name, and the
 programs keep running.
 
-Any other is a *copy*, as of a disk or a template. Its units and tokens belong to the original, so
-the deploy removes them, and treats it as a new machine that happens to have some data folders.
+Any other is a *copied machine*, as of a disk or a template. Its units and tokens belong to the
+original, so the deploy removes them, and treats it as a new machine that happens to have some data
+folders.
 """
 
 from collections import Counter

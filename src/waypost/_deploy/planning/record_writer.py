@@ -4,9 +4,9 @@ A deploy changes a machine first, and the record afterwards. If the power fails 
 program is newer than the record, and therefore keeps running. Only a program with data is handled
 the other way round: the record forbids it on its old machines before it starts on a new one.
 
-A placement is in its program's ``machines`` while the program should run there. It is *retired*
-when the program must stop there, and *forgotten* once the machine has uninstalled the program. A
-*departure* tells the registry to revoke the token of a program on a machine.
+A placement is in its program's ``machines`` while the program should run there. A retired one is
+forgotten once the machine has uninstalled the program. A departure tells the registry to revoke the
+token of a program on a machine.
 """
 
 import itertools

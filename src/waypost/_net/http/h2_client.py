@@ -2,9 +2,9 @@
 
 While streams are open, the client has two ways to find out whether a silent server is alive:
 
-- A *probe* is an empty SETTINGS frame, which the server must acknowledge. If it does not, the
-  connection fails. The client sends no PING, because a gRPC server disconnects a client that pings
-  it more often than every five minutes (gRFC A8).
+- The client probes a connection with an empty SETTINGS frame, which the server must acknowledge. If
+  it does not, the connection fails. The client sends no PING, because a gRPC server disconnects a
+  client that pings it more often than every five minutes (gRFC A8).
 - A *trial connection* is a second connection to the server, which is closed again at once. If it
   succeeds, the next probe is postponed. It is tried only if no request has been sent since the
   latest probe, because Tomcat 10 disconnects after about ten probes without a request in between.

@@ -1,8 +1,8 @@
 """Read the claims of a JSON Web Token (JWT), and match them with globs.
 
-A glob consists of *segments*, which ':' and '/' separate. A wildcard stays inside its segment, so
-that a value cannot imitate the segments that follow. The only exception is a last segment ``*``,
-which matches the rest of the value. The placeholders are:
+A glob is divided into segments at each ':' and '/'. A wildcard stays inside its segment, so that a
+value cannot imitate the segments that follow. The only exception is a last segment ``*``, which
+matches the rest of the value. The placeholders are:
 
     *         any characters in one segment, or none
     {any}     at least one character in one segment

@@ -1,11 +1,11 @@
 """The names and the messages of mutual TLS between services. See ``design/mtls.md``.
 
 An *inbound proxy* accepts the TLS connections of callers in front of a program. It polls the
-registry for the service's *admission*, which lists the callers that may connect. A service is
-*enforced* if its proxies refuse all other callers.
+registry for the service's admission. A service is *enforced* if its proxies refuse all other
+callers.
 
-Each identity has a *stamp*, which its certificates contain. The registry revokes all certificates
-of an identity by changing the stamp, because they then no longer match the admission.
+Changing an identity's stamp revokes all its certificates, because they then no longer match the
+admission.
 """
 
 import re

@@ -76,7 +76,7 @@ class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     engine: str
     epoch: int
     released: bool
-    """Whether the epoch is *released*, which means that it has a committed entry.
+    """Whether the epoch is released, which a committed entry in it shows.
 
     A quorum of its members then has all entries of the earlier epochs.
     """

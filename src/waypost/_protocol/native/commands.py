@@ -794,8 +794,8 @@ CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
 class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     """Store all entries of a configuration or none. The command returns the number of changes.
 
-    An *entry* is an item of ``services``, ``workers``, ``jobs``, ``identities`` or ``trust``. The
-    names of these fields are the values of ``EntryKind``.
+    A *configuration entry* is an item of ``services``, ``workers``, ``jobs``, ``identities`` or
+    ``trust``. The names of these fields are the values of ``EntryKind``.
     """
 
     source: str

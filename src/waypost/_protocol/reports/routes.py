@@ -107,9 +107,9 @@ def is_route(text: str) -> bool:
 class RouteCounts(dict[_K, int]):
     """A bounded table of counts, from which the frequent keys are never displaced.
 
-    Besides its count, each key has a *rank*, which grows with the count. If the table is full, a
-    new key replaces the one with the lowest rank. It starts at that rank, which gives it a chance
-    to stay until it recurs. Its count starts at 0, so a count is never too high.
+    Besides its count, each key has a rank that grows with the count. If the table is full, a new
+    key replaces the one with the lowest rank. It starts at that rank, which gives it a chance to
+    stay until it recurs. Its count starts at 0, so a count is never too high.
 
     Source: Metwally et al., "Efficient Computation of Frequent and Top-k Elements in Data Streams"
     (ICDT 2005), which calls this algorithm Space-Saving.

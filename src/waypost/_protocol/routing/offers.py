@@ -1,7 +1,7 @@
 """Decides which instances of a service get calls, and how many. The APIs only encode the result.
 
-The decision about one instance is its *offer*. An instance is *usable* if its health allows calls.
-The usable instances with the best rank get the calls. Ranks are compared in this order:
+The decision about one instance is its *offer*. Here, every instance whose health allows calls
+counts as usable, and those with the best rank get the calls. Ranks are compared in this order:
 
 1. Confirmed instances come before those that the registry knows only from a restored backup.
 2. The tier of the instance's version (see ``preference``).

@@ -1,10 +1,9 @@
 """The inbound proxy, which ends mutual TLS in front of a program and copies bytes to it.
 
-It needs two things from the registry: a certificate, and an *admission*, which lists the identities
-that may call the service. If the admission is not enforced, every other caller is admitted too. A
-*stamp* is a value in a caller's certificate. The admission has the current stamp of each identity,
-so a certificate with another one counts as revoked. An *open path* is one that anyone may request
-with GET, even while mutual TLS is enforced.
+It needs two things from the registry: a certificate, and the service's admission. If the admission
+is not enforced, every other caller is admitted too. A certificate whose stamp differs from the
+admission's counts as revoked. An *open path* is one that anyone may request with GET, even while
+mutual TLS is enforced.
 
 1. ``server`` accepts a connection.
 2. ``caller`` reads its first bytes, and completes the TLS handshake if they begin one.

@@ -1,7 +1,5 @@
 """Keeps a web page on one version, while several versions of its service get calls.
 
-A *page load* is the request for a page, together with the requests that the page then makes.
-
 1. The balancer picks a version for each new page load. The response sets the *page cookie*, which
    sends the page's other requests to the same version.
 2. If the response is a redirect, it sets the short-lived *redirect cookie* instead, which keeps the

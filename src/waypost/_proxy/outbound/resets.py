@@ -3,8 +3,8 @@
 A reset interrupts whatever the connection carries, so it needs one of two firm reasons:
 
 - The instance is *wrong*, as after a failed health check or a rejected version (``why_wrong``).
-- The connection is *dead*. If the registry only suspects or removes an instance (``_is_doubted``),
-  it may just have lost contact with it, so the connection's packets must be unacknowledged too.
+- The connection is dead. If the registry only suspects or removes an instance (``_is_doubted``), it
+  may just have lost contact with it, so the connection's packets must be unacknowledged too.
 
 In both cases, the connection stays open unless a new one would reach a healthy instance.
 

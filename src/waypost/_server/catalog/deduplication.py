@@ -2,8 +2,8 @@
 
 A client that loses its connection does not know whether its last writes were applied. It retries
 them, possibly on another node, with the same origin (the client id and a sequence number).
-``Origins`` keeps a *window* of each client's most recent writes, and responds to a duplicate with
-the saved outcome. See RIFL (Lee et al., SOSP 2015) and section 6.3 of Ongaro's Raft thesis.
+``Origins`` keeps a window of each client's most recent writes, and responds to a duplicate with the
+saved outcome. See RIFL (Lee et al., SOSP 2015) and section 6.3 of Ongaro's Raft thesis.
 
 To save memory, a window is a flat deque with three items per write: its sequence number, the
 revision at which it was applied, and its outcome. For example, ``[7, 120, 0, 8, 125, None]`` says

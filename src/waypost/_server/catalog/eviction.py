@@ -1,10 +1,9 @@
 """The table that decides when a silent instance is evicted.
 
-An instance is *silent*, which the APIs show as suspect, while the registry has no sign of life from
-it. That begins when its connection breaks, its lease or TTL check expires, its agent's session
-expires, a probe cannot reach it or times out (see ``review_timeouts``), or a backup restores it.
-An instance that is not silent is *heard*. A silent instance gets calls only if no heard one can
-replace it (see ``_protocol.routing.ranking``).
+An instance falls silent when its connection breaks, its lease or TTL check expires, its agent's
+session expires, a probe cannot reach it or times out (see ``review_timeouts``), or a backup
+restores it. A silent instance gets calls only if no heard one can replace it (see
+``_protocol.routing.offers``).
 
 A silent provider may only have lost its route to the registry. The table therefore keeps an
 instance while its service cannot do without it. The state of other services does not matter.
@@ -45,9 +44,9 @@ It consists of the negated routing tier (a lower tier is better), and the share 
 class Census:
     """The heard and the silent instances of one service, without those that cannot take calls.
 
-    The routing rule may split the calls among versions, which gives each version a *share*. Without
-    a split, all accepted versions count as one version, which has a larger share than a canary. A
-    rejected version has the smallest share.
+    The routing rule may split the calls among versions, which gives each version a share of them.
+    Without a split, all accepted versions count as one version, which has a larger share than a
+    canary. A rejected version has the smallest share.
     """
 
     def __init__(self, rule: RoutingRule | None) -> None:

@@ -18,6 +18,6 @@ Before a planned shutdown, ``leadership`` hands over first. ``membership`` chang
 
 A *diskless* node has no data directory, and keeps its data in etcd. A node's *hello* is its
 handshake message, with its id (``nid``), name and address. ``Peers.present`` has the hellos of the
-connected peers, and ``src`` is the id of the peer that sent a message. A *claim* is a cluster's
-notice that it expects one of its members at an address (see ``second_registry``).
+connected peers, and ``src`` is the id of the peer that sent a message. An *address claim* is a
+cluster's notice that it expects one of its members at an address (see ``second_registry``).
 """

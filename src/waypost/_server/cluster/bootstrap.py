@@ -11,8 +11,8 @@ has a cluster, its native port serves only these requests, and returns ``Unavail
 
 Invariants: Each data directory gets a random node id, so a node with a wiped disk counts as a new
 node and cannot contradict the votes that it cast before. An initial cluster bootstraps at most
-once, because only one of its nodes may do so, and only after *every* node has reported that it has
-no cluster.
+once, because only one of its nodes may do so, and only after every node has reported that it has no
+cluster.
 """
 
 import asyncio

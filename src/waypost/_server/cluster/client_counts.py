@@ -9,8 +9,8 @@ then redirect their surplus at a steady rate. Each node moves only its own surpl
 as a whole never moves too many clients. Members and learners get the same share.
 
 The log lists no learners, so a learner's count is also the sign that it is ready for clients. A
-node that stops sends None instead. A node *offers* a learner by including it in the addresses that
-it gives to its clients, and does so only while that learner is ready and near (see ``NEAR_NS``).
+node that stops sends None instead. A node offers a learner's address to its clients only while that
+learner is ready and near (see ``NEAR_NS``).
 """
 
 import logging

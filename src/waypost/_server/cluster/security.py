@@ -1,8 +1,8 @@
 """Distribute and rotate the cluster secret, and record in the log which nodes the cluster trusts.
 
 A secret changes in two steps so that no node is locked out. First every node *stages* the new
-secret, which means that it stores it without using it. Then one log entry activates it. An *open*
-cluster, which has no secret, gets its first secret in the same way. The log contains only the
+secret, which means that it stores it without using it. Then one log entry activates it. A cluster
+that is open, without a secret, gets its first secret in the same way. The log contains only the
 fingerprint of a secret, never the secret itself.
 
 Each node stores its secrets in its ``NodeKeys``:
@@ -10,7 +10,7 @@ Each node stores its secrets in its ``NodeKeys``:
     present     The secret with which the nodes authenticate.
     staged      New secrets that the log has not activated yet.
     given       The secret from ``--secret-file``, which is staged at startup if it is new.
-    previous    The secret that a rotation has *retired*. Clients may still use its fingerprint.
+    previous    The secret that a rotation has retired. Clients may still use its fingerprint.
 
 The log's decisions are in ``catalog.trust``, and each node updates its ``NodeKeys`` to match:
 
@@ -349,9 +349,9 @@ class ClusterSecurity:
 class TrustedNodes:
     """Keeps the node keys in the log consistent with the cluster's members and learners.
 
-    In a cluster with a secret, each node also has a key pair of its own. *Key* here means the hash
-    of a node's public key. The log records the key when the node is *admitted*, and revokes it
-    permanently when the node is *dismissed*.
+    In a cluster with a secret, each node also has a key pair of its own. The log records the node
+    key (see ``catalog.tables.trust``) when the node is *admitted*, and revokes it permanently when
+    the node is *dismissed*.
     """
 
     def __init__(

@@ -1,9 +1,9 @@
 """Replicate the instances and routing rules of the remote sites, as a read-only client of each.
 
-Such a connection is called a *link*. Every node has its own links, so no leader is required. Each
-connection starts with a snapshot, because the token's grants may have changed. The link polls the
-remote node's status several times per second. A status response arrives after all earlier changes,
-so it gives an upper bound on the age of the replica.
+Such a connection is called a *site link*. Every node has its own links, so no leader is required.
+Each connection starts with a snapshot, because the token's grants may have changed. The link polls
+the remote node's status several times per second. A status response arrives after all earlier
+changes, so it gives an upper bound on the age of the replica.
 
 Events are queued, and ``site_updates`` applies them in chunks. When a link recovers, all local
 nodes receive a snapshot simultaneously, and blocking their event loops to apply it would cause a

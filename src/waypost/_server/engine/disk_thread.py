@@ -83,8 +83,8 @@ class DiskThread:
     """A thread that performs all writes to the write-ahead log.
 
     In each step, the thread waits for work, writes one batch, and runs the queued jobs. If there is
-    nothing to write, it *marks* the log instead, which means that it records the commit index
-    without a sync. A log that becomes idle passes through the phases WROTE, MARKED and SYNCED.
+    nothing to write, it marks the log with the commit index instead, without a sync. A log that
+    becomes idle passes through the phases WROTE, MARKED and SYNCED.
     """
 
     def __init__(

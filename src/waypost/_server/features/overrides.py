@@ -4,8 +4,7 @@ Consul and Eureka have one request for two purposes. An operator sends it to beg
 a provider sends it for itself before it stops. Only the operator's request may become an override,
 because the provider does not undo its request after a restart.
 
-An *override* is a set of values from an operator, which take precedence over those that the
-instance's provider has registered. It remains for a limited time after its instance is gone.
+An override remains for a limited time after its instance is gone.
 """
 
 from collections.abc import AsyncIterator

@@ -5,7 +5,7 @@ whether a later deploy has superseded the program, in which case the program sto
 
 Anyone may ask, because the token of a superseded program has usually ended. So that nobody can
 create false problems, the node reports a program only if the application's record also lists it as
-*retired*: that version may still be installed on that machine, but must not run. Only an admin can
+retired. Such a version may still be installed on that machine, but must not run. Only an admin can
 write a record.
 
 A request also names the volumes and temporary paths that the program has lost. Those, and a

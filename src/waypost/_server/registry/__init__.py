@@ -21,6 +21,8 @@ is the time for which it lasts without a sign of life. A session that holds one 
 renewed by requests instead of a connection is itself called a lease. A session or an instance is
 *heard* while it gives signs of life, and *silent* otherwise. The APIs show that as suspect.
 
-A node is *cut off* while it has no contact with a quorum. The *coordinator* is the node that does
-the work which only one may do: the leader, or the elected expirer on the etcd engine.
+A *barrier* is a request to the log, which completes once this node has applied all entries that
+were committed before the request. A node is *cut off* while it has no contact with a quorum. The
+*coordinator* is the node that does the work which only one may do: the leader, or the elected
+expirer on the etcd engine.
 """

@@ -1,8 +1,6 @@
 """Track how far a node's catalog may lag behind the cluster, and confirm linearizable reads.
 
-A *barrier* is a request to the log, which completes once this node has applied all entries that
-were committed before the request. The reads that share a barrier form a *round*, so network
-messages are sent once per round, not once per read.
+Reads share a barrier in rounds, so network messages are sent once per round, not once per read.
 
 Invariants: A read that arrives during a round joins the next round, because the current barrier was
 requested before the read arrived. Each read completes or fails within ``BARRIER_TIMEOUT_S``.

@@ -95,7 +95,7 @@ class Peers:
 
     A change of the cluster secret replaces each link in three steps:
 
-    1. ``reconsider`` opens a *successor*, which is a second link that uses the new secret.
+    1. ``reconsider`` opens a second link as the successor, which uses the new secret.
     2. Frames are still sent on the old link until the successor is up, for at most ``REPLACE_S``.
     3. ``_replace_link`` makes the successor the current link, and closes the old link.
     """

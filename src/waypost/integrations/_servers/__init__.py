@@ -5,9 +5,8 @@ gives the application its hooks, and states the server's addresses once it liste
 on a function which the server looks up after it has loaded the application, because the application
 may install the patch itself.
 
-A *declared* hook is written in the application's code, as with ``waypost.asgi.registered``. An
-*automatic* hook is added when a server starts, for a name from ``waypost run`` or
-``waypost.instrument``.
+A *declared hook* is written in the application's code, as with ``waypost.asgi.registered``. An
+automatic one is added when a server starts.
 """
 
 from waypost.integrations._patches import SERVER_PATCHES, install_on_import

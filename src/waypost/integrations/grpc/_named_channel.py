@@ -4,7 +4,7 @@ A ``NamedChannel`` is the channel that the user holds. It opens one *subchannel*
 ordinary gRPC channel, for each instance that it calls. A stub gets a ``NamedMethod`` for each RPC
 method, and each invocation of that method is a ``GrpcCall``.
 
-The *kind* of a method is gRPC's name for its request and response, such as "unary_stream".
+A *method kind* is gRPC's name for its request and response, such as "unary_stream".
 """
 
 import sys

@@ -2,11 +2,12 @@
 
 A transport balances a request whose host is a service name, and sends any other request as usual.
 The client only sees the URL with the service name, so cookies, redirects and the ``Host`` header
-use that name. For each instance, there is one of the library's own transports, called its *pool*.
+use that name. For each instance, there is one of the library's own transports, which is its
+connection pool.
 
-A transport is made for one library, and is either blocking or async. If another kind of client
-uses it, the transport passes the request to a *twin*: a second transport with the same settings,
-which is created for that kind of client.
+A transport is made for one library, and is either blocking or async. If another kind of client uses
+it, the transport passes the request to a twin: a second transport with the same settings, which is
+created for that kind of client.
 """
 
 import ssl

@@ -1,6 +1,6 @@
 """Sync instances to and from Consul.
 
-Copies are registered as external services on the Consul node ``waypost-sync``. A *row* of Consul's
+Copies are registered as external services on the Consul node ``waypost-sync``. Each row of Consul's
 health API describes one instance with its node and its health checks.
 
 Consul cannot watch all instances with one query. The backend uses four blocking queries to detect

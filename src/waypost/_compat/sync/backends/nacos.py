@@ -56,9 +56,8 @@ class NameClaims:
     """The Nacos name that owns each Waypost service name.
 
     Nacos names are case-sensitive, but Waypost names are not, so ``orders`` and ``Orders`` compete
-    for the Waypost name ``orders``. Only one of them, the *claimant*, gets this *plain* name. The
-    other gets a *hashed* name, such as ``orders-3f9a2c71``. So does a Nacos name that has no plain
-    form, for example because it is not valid in DNS.
+    for the Waypost name ``orders``. As in ``_compat.nacos``, only the claimant gets it. The other
+    gets its hashed name, and so does a Nacos name that has no plain form.
     """
 
     def __init__(self) -> None:

@@ -1,8 +1,7 @@
 """Build the address, CNAME and SRV records for the instances of a service.
 
-A *share* is the relative weight of a DNS record, which decides how often it comes first in a reply.
-It is the weight that the service's routing rule gives the instance (``Offer.weight``), or else the
-instance's own weight.
+A DNS record's share decides how often it comes first in a reply. It is the relative weight that the
+service's routing rule gives the instance (``Offer.weight``), or else the instance's own weight.
 """
 
 from collections.abc import Iterable, Mapping

@@ -3,10 +3,10 @@
 A ``Question`` asks for a name outside the registry's domains, and is forwarded as it is.
 
 An ``Alias`` is a CNAME record. Stub resolvers, and forwarders such as dnsmasq, do not follow one,
-so the reply must also have the records of its *target*, which is the host name of an instance.
-Only such names are resolved for everyone, so a client cannot use the node as an open resolver. A
-target in the registry's domains is answered like a query of the same client, so its grants apply.
-Any other target goes to the upstream servers, or to the machine's resolver if there are none.
+so the reply must also have the records of its target, the host name of an instance. Only such names
+are resolved for everyone, so a client cannot use the node as an open resolver. A target in the
+registry's domains is answered like a query of the same client, so its grants apply. Any other
+target goes to the upstream servers, or to the machine's resolver if there are none.
 """
 
 import asyncio

@@ -12,8 +12,7 @@ A registration, ``PUT /api/v1/services/orders/instances/a``, takes this path:
 
 A cached read needs no task: in step 3, ``ApiDispatcher.at_once`` returns its response.
 
-The *head* of a request or a response is its first line and its headers. A client whose grants
-restrict its reads is served by a *filtered* copy of the API, which has that client's ``ReadView``.
-A connection is *idle* while it neither runs a request nor counts toward a principal's limits. Idle
-connections are closed to make room for new ones (``open_connections``).
+A client whose grants restrict its reads is served by a *filtered* copy of the API, which has that
+client's ``ReadView``. An *idle connection* neither runs a request nor counts toward a principal's
+limits. Idle connections are closed to make room for new ones (``open_connections``).
 """

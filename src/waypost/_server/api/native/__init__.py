@@ -15,7 +15,6 @@ A registration, which is a WRITE frame with a ``Register`` command, takes this p
 those receive a PIECE frame, the general response whose body depends on the request. A request that
 fails receives a FAULT frame. ``design/protocol.md`` specifies all frames.
 
-A *tunnel* is a connection to the native port on which an agent forwards the requests of another
-API. A write is *in flight* until it has a result. A *bookmark* tells a watching client about a new
-revision without changes.
+An *agent tunnel* is a connection to the native port on which an agent forwards the requests of
+another API. A write is *in flight* until it has a result.
 """

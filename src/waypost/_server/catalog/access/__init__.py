@@ -1,14 +1,12 @@
 """The commands about identities and trust, and the rules that authorize all commands and requests.
 
 A node authorizes a write before it enters the log, with ``permissions`` and ``grants``. The write
-records its identity's *generation*, a version number, and is refused when it is applied if the
+records its *identity generation*, a version number, and is refused when it is applied if the
 identity has changed. A write that follows a revocation in the log thus never takes effect.
 
-An admin creates ``identities``. A login under one of the ``trust_rules`` creates a *workload*, an
-identity named ``SUBJECT@RULE``, or adds a token to it (``workloads``). ``token_expiry`` ends the
-tokens of both kinds. ``trust`` is about the nodes of the cluster instead of their clients.
-
-An identity's *stamp* is copied into its certificates for mutual TLS, so a new stamp ends them all.
+An admin creates ``identities``. A login under one of the ``trust_rules`` creates a workload named
+``SUBJECT@RULE``, or adds a token to it (``workloads``). ``token_expiry`` ends the tokens of both
+kinds. ``trust`` is about the nodes of the cluster instead of their clients.
 
 The commands have the outcome 0 on success, unless their docstring says otherwise.
 """

@@ -83,8 +83,7 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
 def _with_precedents(rule: TrustRule, added: tuple[str, ...]) -> TrustRule:
     """Return the rule with more precedents, dropping the oldest ones beyond the limit.
 
-    A *precedent* records that this rule got a login because an older rule lacked the JWT's signing
-    key. The rule then keeps the logins with that key, even if the older rule obtains the key.
+    ``_protocol.access.trust_rules`` explains precedents.
     """
     distinct = tuple(dict.fromkeys(rule.precedents + added))
     return replace(rule, precedents=distinct[-PRECEDENTS_MAX:])

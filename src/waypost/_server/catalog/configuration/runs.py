@@ -3,7 +3,7 @@
 A run is not an instance, so no API can resolve it. It is in one of three states:
 
 - *Running*: it names the session of its ``waypost run`` command, and that session exists.
-- *Lost*: it names a session that does not exist. The state is derived when the run is read, so the
+- Lost: it names a session that does not exist. The state is derived when the run is read, so the
   end of a session needs no work here.
 - *Ended*: it names no session.
 

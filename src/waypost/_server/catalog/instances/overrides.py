@@ -10,8 +10,7 @@ which it joined the queue, oldest first.
 An instance can also get an override indirectly. No quota covers those, so they are deleted together
 with the instance:
 
-- If several processes serve one address, the older ones have *secondary ids*, which are the
-  generated primary id with a suffix. They get a copy of the primary's override, without metadata.
+- Instances with secondary ids get a copy of the primary's override, without metadata.
 - An instance that arrives at a drained host *inherits* the drain as its own override (see
   ``values_for``). ``DrainHost`` therefore scans no instances, and an operator can return a single
   instance while its host stays drained.

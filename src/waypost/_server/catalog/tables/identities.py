@@ -1,7 +1,7 @@
 """The table of identities and their credentials.
 
 A token is first *valid*. After it has *expired*, it is still recognized for some time, although it
-authenticates nobody. Finally, it is *forgotten*.
+authenticates nobody. Finally, the catalog forgets it.
 
 An identity with an empty stamp, such as a revoked workload, may call no service.
 """

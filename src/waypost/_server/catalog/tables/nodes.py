@@ -1,6 +1,7 @@
 """The table of nodes, with an index of the instances on each node.
 
-A node exists if it has been registered, which gives it an *entry*, or if an instance names it.
+A node exists if it has been registered, which gives it an entry in the table, or if an instance
+names it.
 """
 
 from collections.abc import Iterator

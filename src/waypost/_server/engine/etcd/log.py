@@ -4,8 +4,7 @@ A single watch on the epoch's ``head`` key and ``log/`` keys delivers the entrie
 connection failure, the watch resumes from the last delivered entry. If etcd has compacted that
 revision, the missing entries or a snapshot are read instead.
 
-A *barrier* is a linearizable read, which completes once every entry that was committed before it
-has been delivered.
+Here, a barrier is a linearizable read of etcd.
 
 Invariants:
 

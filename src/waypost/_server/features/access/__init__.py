@@ -16,11 +16,8 @@ inbound proxies of mutual TLS who may call their services.
 
 Terms:
 
-- A JWT's *subject* is its claim ``sub``. A trust rule extracts a name from the claims, and the
+- A *JWT subject* is the claim ``sub``. A trust rule extracts a name from the claims, and the
   workload gets the identity ``name@rule``. Several subjects can share a name.
 - A rule's *key source* says where its keys come from. Several rules may share one.
-- An *admission* tells an inbound proxy whether mutual TLS is enforced, and lists the identities
-  that may call its service, each with its *stamp*. The stamp is a value in an identity's
-  certificates, and is replaced to revoke them all.
-- An instance is *lost* if it has left the catalog without having stopped, and so may still serve.
+- An instance that has left the catalog without having stopped counts as lost, and may still serve.
 """

@@ -3,9 +3,6 @@
 The catalog's ``plan`` decides on the changes. This module adds the checks that need the network and
 the warnings, shows stored entries without their secrets, and writes nothing to the log if nothing
 would change.
-
-An *entry* is one declared service, worker, job, identity or trust rule, and the *applicant* is the
-identity that sends the request.
 """
 
 import asyncio

@@ -2,10 +2,10 @@
 
 There are three security modes:
 
-- In *open* mode, nobody has to authenticate. While there is no admin, any client may call these
+- In open mode, nobody has to authenticate. While there is no admin, any client may call these
   operations, which is how the first admin is created.
-- In *mixed* mode, the nodes authenticate each other with the cluster secret.
-- In *enforced* mode, the grants also limit every client.
+- In mixed mode, the nodes authenticate each other with the cluster secret.
+- In enforced mode, the grants also limit every client.
 
 A node has a fingerprint if the cluster has a secret. A registry is *reopened* if it has a secret,
 but has returned to open mode.

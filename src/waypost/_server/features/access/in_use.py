@@ -1,7 +1,7 @@
 """Refuse a change of access if a client could no longer do what it does now.
 
 There is no rule per command. The command is applied to a copy of the access tables, and whatever
-the copy lacks is its *loss*. The loss is then compared with four groups of clients:
+the copy lacks is its *access loss*. The loss is then compared with four groups of clients:
 
 - Connected clients. Each node checks its own.
 - *Disconnected* providers, which have instances but no connection at the moment. They are found
@@ -10,9 +10,9 @@ the copy lacks is its *loss*. The loss is then compared with four groups of clie
   may not have seen yet which services they use, but the old node remembers that.
 - Owners of instances and locks in the catalog. They count even while their node is down.
 
-A *need* is a permission that a client has used, such as resolving the service "orders". It is a
-pair of an action and a name, and an action is a request kind with its verb (see ``auth.needs``).
-An *effect* is the end of a sentence about a client, such as "would be revoked", or "" for none.
+Here, a need is a pair of an action and a name, and an action is a request kind with its verb (see
+``auth.needs``). An *effect* is the end of a sentence about a client, such as "would be revoked", or
+"" for none.
 
 The result has one line of text for each affected client. It names the clients of all tenants, so
 only admins and viewers may receive it.

@@ -1,7 +1,7 @@
 """Find the trust rule that accepts a JWT.
 
-A *candidate* is a rule whose issuer and claims match a JWT. The signature is then verified in up to
-two stages:
+The rules whose issuer and claims match a JWT are its candidates. The signature is then verified in
+up to two stages:
 
 1. A quick check tries the cached keys. Most valid JWTs are accepted here.
 2. Any other JWT waits in the rate-limited queue of ``signature_checks``. This stage may fetch new
@@ -14,7 +14,7 @@ of one rule may contain a copy of another rule's key. The choice therefore follo
 1. The oldest rule that has the signing key gets the login. A newer rule gets it only if up-to-date
    keys show that all older rules lack that key.
 2. Once a newer rule has won in this way, it stays ahead of those older rules for that key. The log
-   stores this as a *precedent* of the newer rule.
+   stores this as a precedent of the newer rule.
 
 For example, rule A is older than rule B, and only B has the key K. The first login with K must wait
 for A's current keys, to confirm that A lacks K. Later logins with K go to B directly, even if A's

@@ -2,9 +2,9 @@
 
 A report identifies its sender by two random values:
 
-- The *key* is stored in the agent's data directory, so it survives restarts. The agent's public id
-  is derived from it.
-- The *run* is different for each process of the agent.
+- The *agent key* is stored in the agent's data directory, so it survives restarts. The agent's
+  public id is derived from it.
+- The *agent run* is different for each process of the agent.
 
 The session records the run, and a hash of the key and the machine's name. Another agent can copy a
 public id, but cannot compute that hash without the key. Both values are optional, and a
@@ -13,7 +13,7 @@ request that removes a machine by force has neither.
 If a sender reports under a name that already has a session, there are four cases:
 
 1. The session is alive, and has the sender's run. It is renewed, or gets the sender's new address.
-2. The session is alive, and has another run. The sender is refused, unless it is the *successor*: a
+2. The session is alive, and has another run. The sender is refused, unless it is its successor, a
    newer process at the same address. Two agents therefore never alternate.
 3. The session has expired, and has the sender's address. The sender takes it over, together with
    the machine's instances.

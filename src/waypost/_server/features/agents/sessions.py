@@ -7,10 +7,8 @@ A busy machine must not lose its session, so the cost of a report does not grow 
 instances and checks. For the same reason, a report is exempt from the limits on the agent's other
 requests, such as check results and DNS queries.
 
-The response has a version of the machine's listing, and a summary of the changes to services. The
-summary consists of a random *generation*, followed by one-byte counters (see ``change_counters``).
-A counter increases when one of the services that map to it changes. A new generation tells the
-agents that any cached data may be outdated.
+The response has a version of the machine's listing, and a summary of the changes to services.
+``change_counters`` describes the summary.
 """
 
 import secrets

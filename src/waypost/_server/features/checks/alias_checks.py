@@ -1,4 +1,4 @@
-"""Evaluate the alias checks, which have no probe and mirror the health of a *target* instance.
+"""Evaluate the alias checks, which have no probe and mirror the health of another instance.
 
 A passing or warning target gives the check the same status, or makes it critical and silent if the
 target is suspect. Any other health, or an unregistered target, makes the check critical. A check is

@@ -1,7 +1,7 @@
 """Start the probes of this node's checks on time, within a limit on concurrent probes.
 
-The concurrent probes are limited by two separate pools, called *lanes*. If a critical check's probe
-times out, the check moves to the slow lane until its target responds. Unresponsive targets
+The concurrent probes are limited by two separate pools, called *probe lanes*. If a critical check's
+probe times out, the check moves to the slow lane until its target responds. Unresponsive targets
 therefore cannot delay the probes of healthy targets. Each tenant has a share of each lane.
 ``schedule`` has the delays.
 """

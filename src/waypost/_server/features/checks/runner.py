@@ -1,6 +1,6 @@
 """Start and stop the health checks that are assigned to this node.
 
-The runner *scans* the catalog for changed checks, and hands each of its own to these helpers:
+The runner scans the catalog for changed checks, and hands each of its own to these helpers:
 
 - ``ProbeScheduler`` probes the target periodically, and reports changes of the status.
 - ``AliasChecks`` reevaluates a check that mirrors the health of another instance.

@@ -2,9 +2,10 @@
 
 A check passes for any program that listens at its target. A *takeover* is the registration of an
 address by another service, the *taker*, after the instance there has refused connections. The
-instance then gets a *hold*, which is a critical manual check. A hold is ordinary replicated state,
-so it survives restarts and elections, every API shows it, and it works whoever probes the target.
-Everybody who may resolve a service can read its checks, so a hold names its taker only by hashes.
+instance then gets a *takeover hold*, which is a critical manual check. A hold is ordinary
+replicated state, so it survives restarts and elections, every API shows it, and it works whoever
+probes the target. Everybody who may resolve a service can read its checks, so a hold names its
+taker only by hashes.
 
 1. Every node follows the log for refusals, and for registrations of their addresses, so that
    another node can take over the work at any time. A registration without checks costs nothing

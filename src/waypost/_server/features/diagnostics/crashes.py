@@ -3,8 +3,8 @@
 Crashes are in a row if each follows a restart, and comes within ``CRASH_GAP_MS`` of the one before.
 A loop ends after that time without a crash, or when another version has replaced the crashing one.
 
-The crash of an instance is a *loss*. Unless it is part of a loop, it is shown until ``LOST_MS`` has
-passed, or until the lost instance counts as *replaced*, which it does in three cases:
+Unless an instance's crash is part of a loop, the loss is shown until ``LOST_MS`` has passed, or
+until the lost instance counts as replaced, which it does in three cases:
 
 - Another instance has registered between the last contact with it and its eviction.
 - Its process has restarted and registered again before the eviction.

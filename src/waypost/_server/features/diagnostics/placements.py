@@ -1,9 +1,9 @@
 """Compare the deployed applications with their records, and report the differences.
 
-A placement has a *fault* if a replica is *missing*, which means that the record has it but it does
-not run, or is *unrecorded*, which is the reverse. The list shows a fault at once. It becomes a
-problem only after ``GRACE_NS``, to allow for a restart or a reconnection. A crash loop is a problem
-of its service or worker instead.
+A placement has a fault if the record has a replica that does not run (a missing one), or the
+reverse (an unrecorded one). The list shows a fault at once. It becomes a problem only after
+``GRACE_NS``, to allow for a restart or a reconnection. A crash loop is a problem of its service or
+worker instead.
 
 A machine whose programs have all gone silent is one problem. Its loss also degrades each service
 and worker that has other replicas, and may take a member of the cluster with it. Those effects

@@ -1,6 +1,6 @@
 """Turn the runs of the workers and jobs into states, problems and metrics.
 
-The lists ``running`` and ``ended`` have the oldest run first. ``ended`` includes the *lost* runs,
+The lists ``running`` and ``ended`` have the oldest run first. ``ended`` includes the lost runs,
 with which the registry has lost contact, so that it never learned how they ended. ``Run.since_ms``
 is the end of a run that has reported its end, and otherwise its start.
 

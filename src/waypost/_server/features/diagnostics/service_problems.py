@@ -294,11 +294,11 @@ def _affects_callers(health: ServiceHealth) -> bool:
 class ServiceScan:
     """Keeps ``ServiceProblems.judgments`` current, with a limited amount of work per tick.
 
-    A *scan* judges each service that may have changed. Its work is measured in *steps*, where one
-    step is the time that it takes to examine one instance. Each tick has a budget of steps, and a
-    scan that needs more continues at the next tick.
+    Each scan judges each service that may have changed. Its work is measured in steps, each the
+    time that it takes to examine one instance. Each tick has a budget of steps, and a scan that
+    needs more continues at the next tick.
 
-    A judged service then *rests*: the following scans skip it until the cost of the recent scans is
+    A judged service then rests: the following scans skip it until the cost of the recent scans is
     spread over enough ticks. Services that keep changing thus cost little, and delay no others.
     """
 

@@ -11,8 +11,8 @@ Two labels say what is wrong with a service:
   it equals the reason: "crashed", "declared" or "called". For one with usable instances, it says
   how calls go wrong: "unreachable", "rejecting", "failing", "instance" or "impaired".
 
-The explanation is built from *notes*, each about one instance, and *advice* about the whole
-service. Together they are the *details*. ``ServiceHealth.why`` is a summary plus the details.
+The explanation is built from notes about single instances, and *advice* about the whole service.
+Together they are the *details*. ``ServiceHealth.why`` is a summary plus the details.
 """
 
 from collections import Counter

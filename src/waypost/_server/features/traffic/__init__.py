@@ -13,16 +13,15 @@ A traffic report takes these steps, none of which involves the log:
 
 Terms:
 
-- A *reporter* is the sender of traffic reports. Its *kind*, such as "provider" or "tcp", is a
-  ``TrafficSource``, and is called the source in the APIs.
-- A report has one *row* of counts for each instance that was called.
+- A reporter's kind, such as "provider" or "tcp", is a ``TrafficSource``, and is called the source
+  in the APIs.
+- A report has one row of counts for each instance that was called.
 - The consumers (``called``) and the providers (``served``) are two *sides*, which may both report
   the same attempt. Requests that only the providers report are *unaccounted*.
 - A *slot* is a period of ten seconds, numbered by its start time divided by ``SLOT_S``. It is
-  *closed* once all reports for it are due. The last three closed slots are the *window*.
+  *closed* once all reports for it are due. The last three closed slots are the *traffic window*.
 - An attempt is *overdue* once it has waited ``OVERDUE_S`` for a response. It counts as a request
   only when it ends.
-- Latencies are histogram *buckets*, which grow exponentially. A higher number is slower.
 
 Times in seconds are those of ``TrafficClock``, which never jumps.
 """

@@ -56,7 +56,7 @@ class _Holder(msgspec.Struct, gc=False):
 class ServiceAddresses:
     """The current and recent addresses of one service.
 
-    Each address has a few *holders*, which are the instances that have it now or had it recently.
+    The holders of an address are the few instances that have it now or had it recently.
     """
 
     def __init__(self, catalog: Catalog, service: ServiceName, now_ms: int) -> None:

@@ -1,7 +1,7 @@
 """Find the instances of a service that fail their attempts, or are much slower than the others.
 
 Each instance is first judged by its own ``AttemptHistory``, and then compared with the others. A
-history sums the reports that arrive at about the same time into one *period*. A failed attempt is
+history sums the reports that arrive at about the same time into one period. A failed attempt is
 *unanswered* if it got no response at all, not even an error response.
 """
 

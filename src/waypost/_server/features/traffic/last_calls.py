@@ -1,7 +1,7 @@
 """Remember the last call to each instance, and tell an idle instance from an unmeasured one.
 
-A client without calls sends no reports, so silence alone proves nothing. An instance is *idle* only
-if it has a *witness*, which would have reported a call: its own provider, or callers that go on
+A client without calls sends no reports, so silence alone proves nothing. An instance counts as idle
+only if it has a witness that would have reported a call: its own provider, or callers that go on
 reporting their calls to other instances.
 """
 

@@ -1,7 +1,7 @@
 """The sums of the traffic in one slot, and the series that closed slots leave behind.
 
-A report's period may overlap several slots. Each slot then gets a *share* of its counts, which is a
-fraction between 0 and 1. The two sides are kept apart until ``merged_by_version`` combines them.
+A report's period may overlap several slots. Each slot then gets a share of its counts, between 0
+and 1. The two sides are kept apart until ``merged_by_version`` combines them.
 
 The providers' excess is computed for a whole window, because the two sides never divide a call
 among the slots in quite the same way. It has two uses. ``unreported_errors`` lets the node notice a

@@ -5,8 +5,8 @@ Every line starts with its time, as in ``{"time":"2025-01-31T12:00:00.000Z",...}
 Deleting the oldest lines would let any identity erase the whole log by writing enough. Instead, the
 space for old lines is divided by max-min fairness (see ``_fair_limit``), first among the tenants
 and then among the identities of each. Refused and repeated writes compete separately from the other
-writes, so a tenant or an identity has up to two *shares*. Each share keeps its newest lines that
-fit, so a flood displaces only its own.
+writes, so a tenant or an identity has up to two shares of the space. Each share keeps its newest
+lines that fit, so a flood displaces only its own.
 """
 
 import contextlib
@@ -63,7 +63,7 @@ class LineFiles:
     """A directory of numbered log files. The oldest two are merged when there are too many.
 
     A merge drops lines until the rest fits in one file (see ``copy_fairly``). The merged file has
-    *gaps* if lines are missing after the first line that was kept.
+    gaps if lines are missing after the first line that was kept.
     """
 
     def __init__(self, folder: Path, gaps_line: Callable[[bytes], bytes] | None = None) -> None:

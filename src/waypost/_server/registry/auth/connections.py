@@ -69,8 +69,8 @@ class ClientInfo(Holder):
        continues with step 3.
     6. ``leave`` releases all resources after the connection has closed.
 
-    The base class counts the connection's *units* (its file descriptor and its place in the
-    connection limits), and the bytes that it holds. These methods choose the accounts:
+    The base class counts the connection's units (see ``holdings``), and the bytes that it holds.
+    These methods choose the accounts:
 
     ============================ ============================== ========================
     Method                       Units count toward             Held bytes count toward
@@ -203,8 +203,7 @@ class ClientInfo(Holder):
     def forget(self) -> None:
         """Drop the principal at the end of a request, because the next one may have another.
 
-        The connection becomes *lapsed*: its units still count toward the old principal, until the
-        next request arrives or another client needs them.
+        The connection is lapsed until the next request arrives or another client needs its units.
         """
         principal = self.principal
         # A request can take minutes, so record its end too if the client is a polling one.

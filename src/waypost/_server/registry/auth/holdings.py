@@ -3,7 +3,8 @@
 ``connections`` decides which account a connection counts toward. A connection holds three things,
 which are counted separately:
 
-- *Units*: one of each resource in ``Holdings.connection_limits``, such as one file descriptor.
+- *Connection units*: one of each resource in ``Holdings.connection_limits``, such as one file
+  descriptor.
 - *Bytes*: its unfinished requests (the resource ``UNFINISHED``) and its watches (``WATCHED``).
 - *Unread responses*: the data that waits in its write buffer (see ``unread``).
 

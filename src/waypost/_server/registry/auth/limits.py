@@ -5,10 +5,10 @@ limit, each gets a share (see ``tenants``). ``fair_room(free, held)`` returns wh
 
 - ``Usage`` counts the resources that an account holds, such as connections. A resource is
   identified by its name in error messages, such as "file descriptors".
-- ``WriteUsage`` limits the commands and bytes that are *pending*, from their submission until their
+- ``WriteUsage`` limits the commands and bytes that are pending, from their submission until their
   result is known. These limits apply to each tenant, and to the whole node.
-- It also gives a tenant a budget of commands for each *window*. When the budget is used up, the
-  next window can start, but no earlier than a second after the start of the current one.
+- It also gives a tenant a budget of commands for each window of time. When the budget is used up,
+  the next window can start, but no earlier than a second after the start of the current one.
 
 Stored data is limited when the log is applied (see ``catalog.quotas``).
 """

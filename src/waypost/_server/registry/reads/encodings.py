@@ -36,9 +36,9 @@ _Generation = dict[_Key, tuple[Any, int]]
 class Encodings:
     """The results of the functions that encode instances. Use ``encodings()`` to get the cache.
 
-    A value is *young* when it has been used, and becomes *old* when the generations change. Only
-    old values are dropped, beginning with the last. A poll that is somewhat larger than the cache
-    thus still finds its first instances, which dropping the least recently used would prevent.
+    A value is *young* when it has been used, and becomes old when the generations change. Only old
+    values are dropped, beginning with the last. A poll that is somewhat larger than the cache thus
+    still finds its first instances, which dropping the least recently used would prevent.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """Cache the responses to resolve requests, and the summaries of services.
 
-A query is *plain* if it has no filters. The asynchronous methods process a large service in time
-slices. There are three caches:
+A *plain query* has no filters. The asynchronous methods process a large service in time slices.
+There are three caches:
 
 - The encoded response to each service's plain query. Serving such a request takes one lookup and
   one socket write. Only the revision, age and source fields are encoded outside the cache.

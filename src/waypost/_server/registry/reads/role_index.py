@@ -1,20 +1,18 @@
 """Track the roles of local instances once for all event streams of a node.
 
-The *role* of an instance says whether it gets calls ("serving"), is only a fallback ("spare") or is
-down. It depends on the service's routing rule and on the other instances, so a role can change
-although the instance's own record does not. The event streams of the REST API must then send that
-instance again, and ``RoleIndex.reassigned`` finds such instances.
+An instance's role depends on the service's routing rule and on the other instances, so a role can
+change although the instance's own record does not. The event streams of the REST API must then send
+that instance again, and ``RoleIndex.reassigned`` finds such instances.
 
-Usable instances with the same version and the same suspect state have the same role, and form a
-*group*. A ``Candidate`` represents each group.
+A ``Candidate`` represents each role group.
 
 A service is tracked from the first time that a stream needs it. A log entry only queues its rows
 (the encoded records), and the streams apply them in time slices. A stream that lags may therefore
 send roles that are newer than its records.
 
-A stream sends the changes of one or more log entries together, as a *batch*. No change of a role is
-lost: some later batch of the stream names the service, and either contains the instance itself or
-makes ``reassigned`` return it.
+A stream sends the changes of one or more log entries in one batch. No change of a role is lost:
+some later batch of the stream names the service, and either contains the instance itself or makes
+``reassigned`` return it.
 """
 
 from typing import Final

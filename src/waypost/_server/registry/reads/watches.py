@@ -1,8 +1,8 @@
 """Deliver the changes of each service to its watchers, exactly once and in order.
 
 An *internal* watcher, which is a cache or an index in this process, receives each batch at once.
-The watchers of clients receive it in a *round*, which may take many iterations of the event loop.
-Changes that occur during a round form the batch of the next round.
+The watchers of clients receive it in a *delivery round*, which may take many iterations of the
+event loop. Changes that occur during a round form the batch of the next round.
 
 A watcher is in one of three states:
 

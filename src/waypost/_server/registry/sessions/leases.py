@@ -3,11 +3,11 @@
 The node that holds a client's connection detects whether the client is alive. Pings and renewals
 therefore bypass the log and only update a timestamp. A session has three states:
 
-1. *Alive*: The node pings the client when it is idle.
-2. *Silent*: The connection has broken or the lease has ended. The node reports the silence through
+1. Alive: The node pings the client when it is idle.
+2. Silent: The connection has broken or the lease has ended. The node reports the silence through
    the log, and tests the provider's port (see ``port_evidence``). A silent session that has no
    instances expires after its grace period without further proof.
-3. *Dead*: The port is closed. The node expires the session after its grace period.
+3. Dead: The port is closed. The node expires the session after its grace period.
 
 A silent session becomes alive only when the client attaches it again.
 
@@ -188,8 +188,8 @@ def latest_contact_ns(tracked: TrackedSession) -> int:
 class LeaseSchedule:
     """The times at which the sessions are checked next, in a heap.
 
-    Rescheduling a check adds an entry, and leaves the old one in the heap. An entry is *stale*, and
-    is skipped, if its time or its attachment number no longer matches the session.
+    Rescheduling a check adds an entry, and leaves the old one in the heap. An entry is skipped as
+    stale if its time or its attachment number no longer matches the session.
     """
 
     def __init__(self, sessions: Mapping[SessionId, TrackedSession]) -> None:

@@ -1,6 +1,6 @@
 """Evict the silent instances that should no longer be kept. This code runs on the leader.
 
-A *pass* collects the inputs of the table in ``catalog.eviction`` for every silent instance, and
+Each pass collects the inputs of the table in ``catalog.eviction`` for every silent instance, and
 proposes the evictions. Two of the inputs take work:
 
 - The ``Census`` of the service, which counts its instances.

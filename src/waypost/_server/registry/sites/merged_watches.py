@@ -43,7 +43,7 @@ class MergedWatches:
         self._lookups = lookups
         self._by_name: dict[ServiceName, dict[_MergingReader, None]] = {}
         self._outdated: set[_MergingReader] = set()
-        """The readers that may need a snapshot. A *round* sends these snapshots."""
+        """The readers that may need a snapshot. A delivery round sends these snapshots."""
         self._round: asyncio.Handle | None = None
         """The handle of the round that is scheduled or running, if any."""
         self._paused_until = 0.0

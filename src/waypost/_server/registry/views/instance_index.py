@@ -1,8 +1,8 @@
 """Look up instances by a property, such as their host, without scanning the catalog.
 
-The index maps each *value* of the property to the *keys* (service and id) of the instances that
-have it. It is built on first use, and a watch on the catalog then adds new and changed instances.
-The watch removes no entries, so each lookup verifies that an instance still has the value.
+The index maps each *value* of the property to the service and id of each of the instances that have
+it. It is built on first use, and a watch on the catalog then adds new and changed instances. The
+watch removes no entries, so each lookup verifies that an instance still has the value.
 """
 
 from collections.abc import Callable, Collection, Hashable, Iterator

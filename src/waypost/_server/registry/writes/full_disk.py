@@ -1,7 +1,7 @@
 """Ration the last free space of the log while the leader's disk is full.
 
 A disk counts as full when the next log segment cannot be allocated. At that point, up to half of
-the current segment is still free. This space is the *reserve*. A write may use it if it passes
+the current segment is still free. This space is the *disk reserve*. A write may use it if it passes
 three tests:
 
 1. The write is *essential*: it keeps the registered instances or the access to them accurate.

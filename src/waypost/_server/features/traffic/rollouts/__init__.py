@@ -16,11 +16,10 @@ other.
 
 Terms:
 
-- Each *step* of a plan limits the canary's share of the calls, and lasts at least for its *hold*.
 - The *fleet* is the service's instances at one time.
 - A rollout's *callers* are the tenants that had called the service before its canary began.
-- A *witness* is a tenant whose reports count as evidence, or all providers together. By default,
-  the callers are witnesses. If the plan names witnesses, no other consumer is one.
+- Each tenant counts as one witness at most, and so do all providers together. By default, the
+  callers are witnesses. If the plan names witnesses, no other consumer is one.
 - A *signal* is one kind of fault, such as errors or hangs, and a *bad call* is one that has it.
 - The *strength* of the evidence for a signal has three levels. A *suspicion* makes the steps last
   longer. A *doubt* extends the canary until a proof is possible. Both keep it from being labeled

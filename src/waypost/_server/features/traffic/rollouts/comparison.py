@@ -1,8 +1,8 @@
 """Compare the new version with the old one in the reports of one identity, or of all providers.
 
 Consumers have different workloads, so each has its own ``Comparison``. It groups the calls into
-*rounds*. For each signal, a test counts the bad calls of a round, and passes three numbers to
-``Evidence.add``:
+*comparison rounds*. For each signal, a test counts the bad calls of a round, and passes three
+numbers to ``Evidence.add``:
 
 1. The new version's bad calls.
 2. The old version's bad calls, plus an *allowance*, which is a share of all its calls. Without it,
@@ -12,8 +12,8 @@ Consumers have different workloads, so each has its own ``Comparison``. It group
 
 Three things can make a good version look bad, and the tests allow for each of them:
 
-- Latency depends on the zones at both ends of a call, so it is compared for each *path*, which is
-  the pair of those zones.
+- Latency depends on the zones at both ends of a call, so it is compared for each *zone path*, which
+  is the pair of those zones.
 - A cold instance may be slower than a warm one. Its calls have their own test, ``ColdCalls``.
 - A new version may *repair* calls that the old one fails, refuses or redirects, and then answer
   them slowly or with a client error. If the old version fails 30% of its calls at once and the new
@@ -227,7 +227,7 @@ _PERCENTILES: Final = (
 
 
 class _PathCalls:
-    """The calls on one path. They are *pending* until they have been compared."""
+    """The calls on one path. They are pending until they have been compared."""
 
     __slots__ = ("all_old", "pending_cold", "pending_old", "pending_warm")
 

@@ -32,8 +32,7 @@ RESTARTED_SHARE_MAX: Final = 0.25
 class _Process(NamedTuple):
     """The identity of a process, which stays the same if its instance gets a secondary id.
 
-    If a newer process takes over an instance's *primary id*, as in a reload, the older process
-    continues under a *secondary id*, which is the primary id followed by its incarnation.
+    In a reload, the older process continues under a secondary id.
     """
 
     primary_id: InstanceId
@@ -52,9 +51,9 @@ class _Member(NamedTuple):
 class Fleet:
     """The instances of a service at one time.
 
-    A version *runs* if it has an instance that is not draining, even an unusable one. The keys of
-    ``running`` and ``healthy`` are exactly these versions. ``version in running`` therefore tests
-    whether a version runs, and ``running[version]`` may still be 0.
+    A *running version* is one that has an instance that is not draining, even an unusable one. The
+    keys of ``running`` and ``healthy`` are exactly these versions. ``version in running`` therefore
+    tests whether a version runs, and ``running[version]`` may still be 0.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
@@ -214,7 +213,7 @@ class Restarts:
 class RestartComparison:
     """The restarts of both versions during one rollout.
 
-    The canary's *excess* is the number of its restarts that the old version's rate does not
+    The canary's *restart excess* is the number of its restarts that the old version's rate does not
     explain. The limit on the excess is ``RESTARTS_MAX``, or more if the canary has many instances.
     """
 

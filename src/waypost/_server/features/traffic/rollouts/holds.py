@@ -15,7 +15,8 @@ LAST_STEP_MS: Final = 80_000
 CHECKED_STEP_MS: Final = 55_000
 """The default hold under an external check, whose metrics need time to show a step's effect."""
 SILENCE_MS: Final = 60_000
-"""The time without a call after which a service is *silent*, and unlikely to get calls soon."""
+"""The time without a call after which a service counts as silent, and is unlikely to get calls
+soon."""
 SILENT_CANARY_MS: Final = 30_000
 """The default sum of all holds of a silent service. An early crash still shows in this time."""
 RESTARTED_CANARY_MS: Final = 330_000
