@@ -137,7 +137,7 @@ def test_unknown_name_raises_attribute_error() -> None:
 def test_missing_library_error_has_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "httpx", None)
     monkeypatch.delitem(sys.modules, "waypost.integrations.httpx", raising=False)
-    monkeypatch.delitem(sys.modules, "waypost.integrations.httpx._adapter", raising=False)
+    monkeypatch.delitem(sys.modules, "waypost.integrations.httpx._public", raising=False)
     monkeypatch.delitem(sys.modules, "waypost.httpx", raising=False)
     monkeypatch.delitem(vars(waypost), "httpx", raising=False)
 

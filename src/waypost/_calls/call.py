@@ -33,7 +33,7 @@ from waypost._balance.retries import (
 )
 from waypost._calls import access_log
 from waypost._calls.adapter import TIMER_ACCURACY, CallAdapter, is_refused_certificate
-from waypost._calls.failover import Failover, Step
+from waypost._calls.next_attempt import Failover, Step
 from waypost._calls.open_body import OpenBody
 from waypost._calls.report import (
     ENDED_BY_CALLER,

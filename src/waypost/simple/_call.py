@@ -11,8 +11,8 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.retries import NO_OTHER_INSTANCE
 from waypost._calls.call import SyncCall, timeout_of_call
-from waypost._calls.failover import Step
 from waypost._calls.mutual_tls import MutualTls, context_for
+from waypost._calls.next_attempt import Step
 from waypost._calls.request import HeaderItems
 from waypost._calls.router import CallRouter, shared_route
 from waypost._client.consumer.service import LiveService

@@ -15,9 +15,9 @@ from typing import Final
 
 from waypost._balance.outcome import Outcome
 from waypost._balance.retries import SHORTEST_S
-from waypost._calls.failover import Step
 from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
 from waypost._calls.instance_pools import InstancePools
+from waypost._calls.next_attempt import Step
 from waypost._calls.open_body import OpenBody
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall

@@ -11,8 +11,8 @@ from time import monotonic
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.retries import UNSENT_KINDS, Return, Wait
-from waypost._calls.failover import Step
 from waypost._calls.instance_pools import InstancePools
+from waypost._calls.next_attempt import Step
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route

@@ -42,7 +42,7 @@ from msgspec.structs import replace
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._calls.call import BalancedCall
-from waypost._calls.failover import Step
+from waypost._calls.next_attempt import Step
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._net.http.stream import Request, Response
 from waypost._protocol.calls.call_target import PAGE_HEADER

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from waypost._balance.outcome import Outcome
 from waypost._calls.call import BalancedCall
-from waypost._calls.failover import Step
+from waypost._calls.next_attempt import Step
 from waypost._client.consumer.service import StartedCall
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError, connect_error

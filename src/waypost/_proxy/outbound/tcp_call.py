@@ -16,8 +16,8 @@ from typing import Final, Literal
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.call import AsyncCall
-from waypost._calls.failover import Step
 from waypost._calls.mutual_tls import secured
+from waypost._calls.next_attempt import Step
 from waypost._calls.open_body import OpenBody
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route

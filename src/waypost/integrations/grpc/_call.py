@@ -19,8 +19,8 @@ from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import Outcome
 from waypost._balance.retries import SHORTEST_S, FailureKind, Return, Wait
 from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
-from waypost._calls.failover import Step
 from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
+from waypost._calls.next_attempt import Step
 from waypost._calls.request import HeaderItems
 from waypost._calls.route import Route
 from waypost._client.consumer.service import StartedCall

@@ -13,7 +13,7 @@ from waypost.integrations._lazy_names import lazy_names
 __all__ = ["AsyncTransport", "Transport", "TransportOptions"]
 
 if TYPE_CHECKING:
-    from waypost.integrations.httpx._adapter import AsyncTransport, Transport
+    from waypost.integrations.httpx._public import AsyncTransport, Transport
     from waypost.integrations.httpx._transports import TransportOptions
 else:
     __getattr__ = lazy_names(
