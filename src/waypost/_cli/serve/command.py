@@ -206,7 +206,7 @@ def _address_text(text: str) -> str:
     type=duration,
     default="1h",
     show_default=True,
-    help="How long to keep a silent instance that its service cannot do without. Use the same "
+    help="How long to keep a suspect instance while its service has too few others. Use the same "
     "value on every node.",
 )
 @with_options(*API_OPTIONS, *ETCD_OPTIONS)
