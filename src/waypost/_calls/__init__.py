@@ -9,11 +9,11 @@ The call ``GET http://orders/items`` takes this way:
 
 1. The adapter asks the ``router`` of the user's ``Balancer`` whether the host names a service, and
    gets its ``route``. The first call starts a watch, and later ones read only memory.
-2. The adapter creates its subclass of ``call.BalancedCall``, whose ``run`` carries out one step
-   after another: an instance to try, a ``Wait``, or a ``Return``, which gives up. The service's
-   pool in ``_balance`` picks the first instance.
+2. The adapter creates its subclass of ``SyncCall`` or ``AsyncCall`` (``call``), whose ``run``
+   carries out one step after another: an instance to try, a ``Wait``, or a ``Return``, which gives
+   up. The service's pool in ``_balance`` picks the first instance.
 3. The adapter's ``send`` makes the attempt, over a connection from ``instance_pools``.
-4. After a failure, ``failover`` gets the next step from the pure rules in ``_balance.retries``.
+4. After a failure, ``next_attempt`` gets the next step from the pure rules in ``_balance.retries``.
 5. The attempt lasts until its response body ends, which ``open_body`` follows.
 
 The result of an attempt is described in three ways, each for another reader:

@@ -33,7 +33,7 @@ from waypost._balance.retries import (
 )
 from waypost._calls import access_log
 from waypost._calls.adapter import TIMER_ACCURACY, CallAdapter, is_refused_certificate
-from waypost._calls.next_attempt import Failover, Step
+from waypost._calls.next_attempt import NextAttempt, Step
 from waypost._calls.open_body import OpenBody
 from waypost._calls.report import (
     ENDED_BY_CALLER,
@@ -106,7 +106,7 @@ class BalancedCall(CallAdapter[_R]):
     """The id of the instance of each attempt so far."""
     _long_poll_until_s = 0.0
     """The time until which the call may be a long poll, or 0 if the request states no deadline."""
-    _failover: Failover | None = None
+    _next_attempt: NextAttempt | None = None
     _recorder: CallRecorder | None = None
     """The call's report and access log entry, or None if nobody has asked for either."""
     kept_result: _R | BaseException | None = None
@@ -220,8 +220,8 @@ class BalancedCall(CallAdapter[_R]):
 
     def next_step(self) -> Step:
         """Return the step after a failure or a wait."""
-        self.failover.state.ends_at_s = self.ends_s
-        step = self.failover.next_step(self.last_resorts())
+        self.next_attempt.state.ends_at_s = self.ends_s
+        step = self.next_attempt.next_step(self.last_resorts())
         self.limit_to_time_left()
         if isinstance(step, Return):
             self._explain(step)
@@ -242,7 +242,7 @@ class BalancedCall(CallAdapter[_R]):
             return
 
         settings = self.settings
-        state = self.failover.state
+        state = self.next_attempt.state
         applied: list[str] = []
         if any(failure.kind == "attempt_timeout" for failure in state.failures):
             applied.append("attempt_timeout")
@@ -266,8 +266,8 @@ class BalancedCall(CallAdapter[_R]):
         self.limit_s = max(min(self.settings.attempt_timeout_s, left_s), SHORTEST_S)
 
     @property
-    def failover(self) -> Failover:
-        if self._failover is None:
+    def next_attempt(self) -> NextAttempt:
+        if self._next_attempt is None:
             # If the service could not be loaded, its lookup has just waited for the registry in
             # vain, and the call should not wait a second time.
             has_failed_to_load = not self.route.service.is_ready
@@ -282,10 +282,10 @@ class BalancedCall(CallAdapter[_R]):
             # A call to a misspelled name should fail at once, so a call waits for the first
             # instance of a service only if the user has set ``wait``.
             is_wait_explicit = self.settings.sources["wait"] != "default"
-            self._failover = Failover(
+            self._next_attempt = NextAttempt(
                 self.route, state, self.key, waits_for_first_instance=is_wait_explicit
             )
-        return self._failover
+        return self._next_attempt
 
     def result(self) -> _R:
         assert self.kept_result is not None
@@ -326,7 +326,7 @@ class BalancedCall(CallAdapter[_R]):
         """Record that the body has become too large to keep for another attempt."""
         self.can_resend = False
         self.is_idempotent = False
-        self.failover.state.is_idempotent = False
+        self.next_attempt.state.is_idempotent = False
 
     def is_overdue(self, waited_s: float) -> bool:
         """Return True if a caller that stops waiting after this time has probably timed out."""
@@ -435,7 +435,7 @@ class BalancedCall(CallAdapter[_R]):
         # The instance has served the call.
         self.counts_as_failed = False
         recorder = self._recorder
-        self.needs_finish = recorder is not None or self._failover is not None
+        self.needs_finish = recorder is not None or self._next_attempt is not None
         if recorder is not None:
             is_http = self.status_field and not self.is_grpc
             recorder.note_final_status(str(code) if is_http else "OK")
@@ -481,7 +481,7 @@ class BalancedCall(CallAdapter[_R]):
         status = status_of_http(code)
         self.end(started, outcome, status, str(code), has_response=code != MISDIRECTED)
         failure = Failure("status", started.endpoint.id, started.instance.version, status)
-        self.failover.add(started, failure)
+        self.next_attempt.add(started, failure)
 
         step = self.next_step()
         is_open = self.has_open_body(response)
@@ -561,7 +561,7 @@ class BalancedCall(CallAdapter[_R]):
             retry_at_s=self.retry_at_s(error) if has_response else None,
         )
 
-        if kind == "refused" and failure in self.failover.state.failures:
+        if kind == "refused" and failure in self.next_attempt.state.failures:
             self.forget(started)  # A waiting call connects many times, which is only one failure.
         else:
             status = self.status_of_failure(error, kind, error_name)
@@ -575,7 +575,7 @@ class BalancedCall(CallAdapter[_R]):
             started.service.note_failed_connection(endpoint, is_reset=is_reset)
 
         self._keep_error(started, error, kind)
-        self.failover.add(started, failure)
+        self.next_attempt.add(started, failure)
         return self.next_step()
 
     def _keep_error(self, started: StartedCall, error: Exception, kind: FailureKind) -> None:

@@ -34,7 +34,7 @@ Step = TrackedEndpoint | Wait | Return
 _NO_IDS: Final = frozenset[InstanceId]()
 
 
-class Failover:
+class NextAttempt:
     """The failed attempts and the waits of one call."""
 
     def __init__(

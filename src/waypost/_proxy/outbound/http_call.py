@@ -291,7 +291,7 @@ class HttpCall(ProxyCall[Attempt]):
 
     def _give_up_refused(self, started: StartedCall, error: ProxyError) -> Return:
         """End a refused call whose body was too large to keep. Only the caller can repeat it."""
-        failures = self.failover.state.failures
+        failures = self.next_attempt.state.failures
         self._caller_may_repeat = all(failure.kind in UNSENT_KINDS for failure in failures)
         if self._connection.is_usable:  # The refusal counts as a failure to connect.
             self.end(started, error.outcome, CONNECT, self.name_of(error))

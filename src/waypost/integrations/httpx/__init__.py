@@ -17,5 +17,5 @@ if TYPE_CHECKING:
     from waypost.integrations.httpx._transports import TransportOptions
 else:
     __getattr__ = lazy_names(
-        __name__, AsyncTransport="._adapter", Transport="._adapter", TransportOptions="._transports"
+        __name__, AsyncTransport="._public", Transport="._public", TransportOptions="._transports"
     )

@@ -18,7 +18,6 @@ from waypost._protocol.routing.readiness import READY_PREFIX, ReadyStatus
 from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus
 from waypost._protocol.routing.rules import Split, SplitList
 from waypost._server.api.rest import console_handlers, handlers, keys, login, traefik, traffic
-from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest.bodies import (
     Alive,
     Batch,
@@ -115,10 +114,12 @@ def _read(
 
 
 _CONSOLE_OPERATIONS: Final = (
-    _read("/", console.page, "Get the web console", Access.PUBLIC, "text/html; charset=utf-8"),
+    _read(
+        "/", console_handlers.page, "Get the web console", Access.PUBLIC, "text/html; charset=utf-8"
+    ),
     _read(
         "/console/{file}",
-        console.console_file,
+        console_handlers.console_file,
         "Get a static file of the web console",
         Access.PUBLIC,
         "text/*",
@@ -150,7 +151,7 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/overview",
-        console.overview,
+        console_handlers.overview,
         "Get the cluster members and the least healthy services",
         Access.FILTERED,
         Overview,
@@ -188,7 +189,7 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/programs",
-        console.programs,
+        console_handlers.programs,
         "List the declared workers and jobs, those with a problem first",
         Access.FILTERED,
         ProgramList,
@@ -201,14 +202,14 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/applications",
-        console.applications,
+        console_handlers.applications,
         "List what each deployed application should run on each machine, and what it runs",
         Access.VIEWER,
         ApplicationList,
     ),
     _read(
         "/api/v1/history",
-        console.history,
+        console_handlers.history,
         "List the changes to instances and splits, newest first",
         Access.FILTERED,
         PastChanges,
@@ -222,24 +223,24 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/past/{service}",
-        console.service_at,
+        console_handlers.service_at,
         "Get the instances of a service at a past time",
         Access.RESOLVE,
-        console.PastInstances,
+        console_handlers.PastInstances,
         Parameter("at", _TIME_FORMAT),
         _HEALTH,
         *_CONDITIONS,
     ),
     _read(
         "/api/v1/releases/{service}",
-        console.releases,
+        console_handlers.releases,
         "Get the deployments and splits of a service during the last hour",
         Access.RESOLVE,
         Releases,
     ),
     _read(
         "/api/v1/cluster",
-        console.cluster,
+        console_handlers.cluster,
         "Get the disks, backups and problems of every node, and the agents",
         Access.VIEW_CLUSTER,
         ClusterReport,
@@ -248,14 +249,14 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/consensus",
-        console.consensus,
+        console_handlers.consensus,
         "Get recent elections and writes",
         Access.VIEW_CLUSTER,
         ConsensusReport,
     ),
     _read(
         "/api/v1/graph",
-        console.graph,
+        console_handlers.graph,
         "Get the service dependency graph",
         Access.FILTERED,
         Graph,
@@ -263,7 +264,7 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/traffic",
-        console.traffic,
+        console_handlers.traffic,
         "Get the current traffic of services",
         Access.FILTERED,
         TrafficList,
@@ -271,14 +272,14 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/traffic/{service}",
-        console.service_traffic,
+        console_handlers.service_traffic,
         "Get the traffic of a service during the last hour",
         Access.RESOLVE,
         ServiceTraffic,
     ),
     _read(
         "/api/v1/calls/{service}",
-        console.calls,
+        console_handlers.calls,
         "Get samples of consumers' load balancing decisions",
         Access.INSPECT,
         SampledCalls,
@@ -288,22 +289,22 @@ _CONSOLE_OPERATIONS: Final = (
     ),
     _read(
         "/api/v1/identities",
-        console.identities,
+        console_handlers.identities,
         "List identities and their grants",
         Access.VIEWER,
-        console.IdentitiesResponse,
+        console_handlers.IdentitiesResponse,
     ),
     _read(
         "/api/v1/audit",
-        console.audit,
+        console_handlers.audit,
         "Get the latest audit log entries",
         Access.VIEWER,
-        console.AuditResponse,
+        console_handlers.AuditResponse,
         _LIMIT,
         Parameter(
             "offset",
             "The number of entries to skip.",
-            {**_WHOLE_NUMBER, "maximum": console.AUDIT_OFFSET_MAX},
+            {**_WHOLE_NUMBER, "maximum": console_handlers.AUDIT_OFFSET_MAX},
         ),
     ),
     _read(

@@ -220,7 +220,7 @@ def _unknown_check(command: DropCheck | ReportCheck) -> Refused:
     )
 
 
-def after_registration(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) -> States:
+def check_states_for(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) -> States:
     """Build the check states for an instance that is registering with the given checks.
 
     An existing check keeps its last result if its kind and target are unchanged. The table is

@@ -24,7 +24,7 @@ from waypost._protocol.native.commands import (
 from waypost._server.catalog.instances import crashes, overrides
 from waypost._server.catalog.instances.checks import (
     CHECKS_MAX,
-    after_registration,
+    check_states_for,
     instance_gone,
     instance_moved,
     set_checked,
@@ -255,7 +255,7 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
             f"{CHECKS_MAX}). Register fewer checks, or remove some first.",
         )
 
-    states = after_registration(catalog, key, command.checks)
+    states = check_states_for(catalog, key, command.checks)
     values = overrides.values_for(catalog, provided)
     declared = provided if values is None else overridden(provided, values)
 

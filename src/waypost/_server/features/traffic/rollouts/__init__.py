@@ -1,6 +1,7 @@
-"""Judge a canary, and move its rollout through the steps. The catalog decides what is a canary.
+"""Judge a canary, and move its rollout through the steps.
 
-The way from a traffic report to a verdict:
+A version becomes a canary when it registers, in ``catalog/routing/rules.py``. The way from a
+traffic report to its verdict is this:
 
 1. ``controller`` keeps a ``Progress`` for each canary, and passes it the reports.
 2. ``progress`` keeps the time, the restarts and the calls, which ``samples`` labels.
@@ -9,6 +10,7 @@ The way from a traffic report to a verdict:
 4. About once a second, ``decide`` in ``decisions`` returns the next routing rule: a further step,
    an acceptance, or a rollback. ``holds`` has the times, and ``explanations`` the words.
 5. ``controller`` writes that rule to the log, and the consumers follow it.
+6. ``readiness_of`` in ``readiness`` gives the verdict to a deploy or ``waypost run``, which poll.
 
 Every node collects evidence in memory, but only the coordinator writes a decision. That write and
 an operator's (``operations``) are both conditional on the rule's revision, so neither can undo the

@@ -4,6 +4,14 @@ Time moves a rollout forward, and only a fault stops it. An *obstacle*, such as 
 a fault, keeps a step from ending after its hold. It is a sentence for the operator, or "" if there
 is none. If the old version fails most calls and the canary is proved better, it is accepted early.
 
+A canary fails for one of these reasons:
+
+- At any time, a witness has a proof of a fault, the instances restart too often, or the external
+  check keeps failing (``_after_fault``).
+- It has no healthy instance for too long (``_after_absence``).
+- At the end, its calls are failing, even if they are too few for a proof, or the plan requires
+  evidence that is missing (``_after_holds``).
+
 The amount of evidence decides whether an accepted version is labeled "passed" or "not measured".
 """
 
@@ -25,7 +33,7 @@ from waypost._server.features.traffic.rollouts.witnesses import (
     proven_repair,
 )
 
-CALLS_MIN: Final = 50
+_PASS_CALLS_MIN: Final = 50
 """The number of calls that a canary must serve without an error to be labeled "passed".
 
 A version that fails a fifth of its calls is very unlikely to look good for this many calls.
@@ -131,11 +139,11 @@ def _missing_evidence(progress: Progress) -> str:
         if not progress.rollout.callers:
             return f"No caller has reported calls to this service. {HOW_TO_REPORT}"
 
-    if good < CALLS_MIN:
+    if good < _PASS_CALLS_MIN:
         return (
             f"There were too few calls to compare. Of the calls to version {version}, {good} "
-            f"were successful, came from reporting callers and could be compared, but {CALLS_MIN} "
-            "are needed. A web page and its requests count as one."
+            f"were successful, came from reporting callers and could be compared, but "
+            f"{_PASS_CALLS_MIN} are needed. A web page and its requests count as one."
         )
 
     if suspicion := _suspicion_of(progress):

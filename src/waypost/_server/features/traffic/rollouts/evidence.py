@@ -89,7 +89,7 @@ _LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
 _SLOW_INTERVALS_KEPT: Final = 3
 """The most slow report intervals that any proof needs."""
 
-_CALLS_MIN: Final = 3
+_FAULT_CALLS_MIN: Final = 3
 """The fewest calls that show a fault. One reset connection can fail a call and its retry."""
 _OLD_SAMPLE_MIN: Final = 3
 """The fewest calls or errors of the old version that can excuse the canary, for the same reason."""
@@ -363,7 +363,9 @@ class Failures:
     @property
     def is_fault(self) -> bool:
         """Whether all three rules hold."""
-        return self.calls >= _CALLS_MIN and self._has_mostly_failed and not self._may_be_chance
+        return (
+            self.calls >= _FAULT_CALLS_MIN and self._has_mostly_failed and not self._may_be_chance
+        )
 
     @property
     def is_suspicious(self) -> bool:
