@@ -6,9 +6,7 @@ import textwrap
 
 from tests.support.processes import run_process
 
-_PREAMBLE = (
-    "from waypost._client.provider import session as _s; _s.VERIFY_AFTER_S = (3_600,)\n"
-)
+_PREAMBLE = "from waypost._client.provider import session as _s; _s.VERIFY_AFTER_S = (3_600,)\n"
 """Postpones the connection test, which would warn after 2 s that a registered port is closed."""
 
 
