@@ -10,7 +10,10 @@ class Certificates:
     def __init__(self, directory: Path, ip: str = "127.0.0.1", host: str = "localhost") -> None:
         self.directory = directory
         directory.mkdir()
-        self._openssl("req", "-x509", *_NEW_KEY, "ca.key", "-out", "ca.crt", "-subj", "/CN=test ca")
+        self._openssl(
+            "req", "-x509", *_NEW_KEY, "ca.key", "-out", "ca.crt", "-subj", "/CN=test ca",
+            "-addext", "keyUsage=keyCertSign",  # Python 3.13 and later require it.
+        )  # fmt: skip
         for name in ("server", "client"):
             self._openssl(
                 "req", *_NEW_KEY, f"{name}.key", "-out", f"{name}.csr", "-subj", f"/CN={name}"
