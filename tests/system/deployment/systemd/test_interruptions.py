@@ -56,8 +56,8 @@ STEPS: Final = {
     "canary": Step('"verdict",["api"', ("api",), hold_s=10),
     "passed-canary": Step('"accept",[["api"', ("api",), hold_s=2),
     "between-programs": Step('"prepare",["web"', ("api", "web"), accepted=("api",)),
-    "stop-first": Step('"trial",["db"', ("db",)),
-    "worker": Step('"trial",["mail"', ("mail",)),
+    "stop-first": Step('["trials"', ("db",)),
+    "worker": Step('["trials"', ("mail",)),
     "final-apply": Step('"finish_registry"', ("api",), accepted=("api",)),
 }
 
