@@ -57,7 +57,7 @@ STEPS: Final = {
     "passed-canary": Step('"accept",[["api"', ("api",), hold_s=2),
     "between-programs": Step('"prepare",["web"', ("api", "web"), accepted=("api",)),
     "stop-first": Step('["trials"', ("db",)),
-    "worker": Step('["trials"', ("mail",)),
+    "worker": Step('"trial",["mail"', ("mail",)),
     "final-apply": Step('"finish_registry"', ("api",), accepted=("api",)),
 }
 
