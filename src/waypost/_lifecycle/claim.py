@@ -31,20 +31,29 @@ class Claim:
         self._on_original = on_original
         self._was_superseded = False
         self._has_rival = False
+        self._is_own_address = False
+        """Whether the latest occupant had the address at which this replica listens."""
         self._live_since_s: float | None = None
         """The time since which every look has found an occupant."""
         self._gone_since_s: float | None = None
         """The time since which no look has found one."""
 
-    def may_register(self, record: Record | None, now_s: float, lease_s: float) -> bool:
-        """Take a look at the id's current record, and return True if the id is free."""
+    def may_register(
+        self, record: Record | None, now_s: float, lease_s: float, address: tuple[str, int]
+    ) -> bool:
+        """Take a look at the id's current record, and return True if the id is free.
+
+        ``address`` is the host and port that this replica would register.
+        """
         if record is not None and _is_live(record):
+            self._is_own_address = (record.instance.host, record.instance.port) == address
             self._see_occupant(record.instance, now_s, lease_s)
             return False
 
-        # The instance of a dead process is silent for a while before it is removed.
-        has_deregistered = record is None and self._live_since_s is not None
-        if has_deregistered:
+        # The instance of a dead process is silent for a while before it is removed, unless its
+        # checks have failed too. No rival can have been at this replica's own address.
+        has_vanished = record is None and self._live_since_s is not None
+        if has_vanished and not self._is_own_address:
             self._has_rival = True
 
         self._live_since_s = None

@@ -270,7 +270,11 @@ class Registrar:
 
         if core.channel.connection is not connection:
             claim.note_outage()
-        if claim.may_register(record, loop.time(), arguments.get("ttl", TTL_DEFAULT_S)):
+
+        local_host = connection.local_host if connection else ""
+        own_address = arguments.get("host") or local_host, arguments["port"]
+        lease_s = arguments.get("ttl", TTL_DEFAULT_S)
+        if claim.may_register(record, loop.time(), lease_s, own_address):
             self._why_waiting = ""
             return True
 

@@ -18,7 +18,7 @@ from waypost._lifecycle.sockets import Listening
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.catalog.instances import registrations
-from waypost.model import Instance
+from waypost.model import Instance, Record
 
 pytestmark = pytest.mark.virtual_time
 
@@ -138,6 +138,16 @@ async def test_new_address_after_a_power_cut_waits_only_for_the_lease(
 
         assert serving(deployment) == {copy.address}
         assert not copy.originals
+
+
+@pytest.mark.parametrize(("host", "is_free"), [("127.1.0.1", True), ("127.1.0.2", False)])
+def test_only_an_evicted_predecessor_frees_the_id_at_once(host: str, is_free: bool) -> None:
+    claim = Claim(lambda _: None)
+    instance = Instance("db", "m1-r1-1", host="127.1.0.1", port=PORT)
+    occupant = Record(instance, "passing", 0, "", False, "session", 1)
+
+    assert not claim.may_register(occupant, 0, TTL_DEFAULT_S, (host, PORT))
+    assert claim.may_register(None, TTL_DEFAULT_S, TTL_DEFAULT_S, (host, PORT)) == is_free
 
 
 async def test_returning_replica_does_not_take_the_id_back(

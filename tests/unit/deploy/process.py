@@ -5,8 +5,7 @@ rules decide whether it may run, which nodes it knows, and whether it may regist
 """
 
 from pathlib import Path
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 from unittest import mock
 
 import msgspec
@@ -19,13 +18,15 @@ from waypost._protocol.access.addresses import parse_addresses
 from waypost._protocol.access.connection_string import ConnectionString
 from waypost._protocol.native import applications, standing
 from waypost._protocol.native.applications import Confirmation
-from waypost.model import Record
+from waypost.model import Instance, Record
 
 if TYPE_CHECKING:
     from tests.unit.deploy.supervised import SupervisedFleet, SupervisedHost
 
 _LEASE_S = 10.0
-_LIVE_INSTANCE = cast("Record", SimpleNamespace(session="another", silence=None, instance=None))
+_LIVE_INSTANCE = Record(
+    Instance("", "", host="127.1.0.1", port=1), "passing", 0, "", False, "another", 1
+)
 
 
 class Replica(NamedTuple):
@@ -106,7 +107,7 @@ class Process:
     def claims_id(self, *, is_held: bool) -> bool:
         """Return True if it registers now. ``is_held`` says whether another process has its id."""
         record = _LIVE_INSTANCE if is_held else None
-        return self._claim.may_register(record, self._fleet.now_s, _LEASE_S)
+        return self._claim.may_register(record, self._fleet.now_s, _LEASE_S, ("", 0))
 
     def _start(self) -> None:
         credential = self._token_file.read_text().strip().removeprefix("WAYPOST=")
