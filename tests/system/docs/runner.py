@@ -28,6 +28,8 @@ from tests.support.waiting import TIMEOUT_S
 
 BLOCK_TIMEOUT_S = 3 * TIMEOUT_S
 """One block can start a dozen commands, or run the simulator."""
+_WITHOUT_REGISTRY = "docs/registry.md", "docs/other-registries.md"
+"""The pages whose commands must find the page's own node at the default address."""
 _FENCE = re.compile(
     r'^```(python|console)(?: title="(test_\w+\.py)")?\n(.*?)^```', re.MULTILINE | re.DOTALL
 )
@@ -88,6 +90,8 @@ def run_page(page: str, directory: Path) -> None:
     blocks = blocks_of(page)
     has_own_nodes = any(re.search(r"waypost (serve|up)\b", each.content) for each in blocks)
     with _registry(directory) as (env, addresses), contextlib.ExitStack() as stack:
+        if page in _WITHOUT_REGISTRY:
+            del env["WAYPOST"]
         for written in blocks:
             block = written if has_own_nodes else _with_addresses(written, addresses)
             # A program in the background would keep a pipe open.
