@@ -302,6 +302,10 @@ def test_namespaces_and_declared_services(cluster: Secured, page: Page, tmp_path
     expect(main).to_contain_text("Below its minimum of 2")
     assert faults_of(page) == []
 
+    expect(menu).not_to_contain_text("prod")
+    page.get_by_role("button", name="Log out").click()
+    expect(page.get_by_role("button", name="Log out")).to_be_hidden()
+    log_in(page, url, cluster.allow("lead", "--viewer"))
     menu.select_option("prod")
     expect(rows).to_have_text([re.compile("prod/ratings.*down")])
     page.get_by_role("link", name="History").click()

@@ -654,7 +654,9 @@ def suspend_instance_before_a_new_grant(lab: Lab) -> Iterator[NodeProcess]:
 @causes("MtlsNotEnforced", "error")
 def start_without_apply(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.secured()
+    lab.register(node, "orders", "old")  # A new service would be enforced from its first start.
     file, _ = start_enforced_program(lab, node)
+    lab.request(node, "DELETE", "/api/v1/services/orders/instances/old").raise_for_status()
     poll_until(lambda: "MtlsNotEnforced" in lab.problems(node), timeout_s=120)
     yield node
     assert lab.run(node, "apply", str(file))[0] == 0
