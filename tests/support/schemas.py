@@ -36,6 +36,7 @@ _STORING_MODULES: Final = (
     "_consensus/core/epoch.py",
     "_server/catalog/**/*.py",
     "_server/cluster/data_directory.py",
+    "_server/cluster/directory_identity.py",  # In 1.0.0.
     "_server/engine/etcd/layout.py",
 )
 _NODE_PACKAGES: Final = ("_server", "_consensus")
