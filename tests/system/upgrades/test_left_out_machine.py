@@ -93,7 +93,7 @@ def read(connection: http.client.HTTPConnection) -> bytes:
 
 @pytest.mark.parametrize("build", [NEW, OLD], ids=["new", "old"])
 def test_only_the_left_out_machine_loses_its_calls(tmp_path: Path, build: str) -> None:
-    with Registry(tmp_path).start(a=OLD) as registry, ThreadPoolExecutor(1) as pool:
+    with Registry(tmp_path).start(a=OLD) as registry, ThreadPoolExecutor(2) as pool:
         registry.start(a=NEW)
         site = Site(registry, build)
         machines = "staying", "left-out", "finishing"
@@ -121,7 +121,8 @@ def test_only_the_left_out_machine_loses_its_calls(tmp_path: Path, build: str) -
                 "the left-out machine is refused",
             )
             with closing(lasting.pop("left-out")) as ended, pytest.raises(OSError):
-                read(ended)
+                # CPython 3.15.1 would raise the error again for the thread's next TLS connection.
+                pool.submit(read, ended).result()
             for connection in before_upgrade, *lasting.values():
                 with closing(connection):
                     assert read(connection) == b"secret"
