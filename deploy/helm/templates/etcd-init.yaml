@@ -8,7 +8,9 @@ containers:
 {{- with .root.Values.etcd.tlsSecret }}
     volumeMounts:
       - {name: etcd, mountPath: /etc/etcd, readOnly: true}
+      - {name: tmp, mountPath: /tmp}  # A Python without memfd_create checks the key in a file.
 volumes:
+  - {name: tmp, emptyDir: {medium: Memory}}
   - {name: etcd, secret: {secretName: {{ quote . }}, defaultMode: 288}}
 {{- end }}
 {{- end }}
