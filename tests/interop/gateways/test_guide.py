@@ -155,5 +155,5 @@ def test_nginx_serves_its_public_name_and_hides_internal_addresses(setup: Setup)
     assert setup.get("/", 30, Host="other.example.com") == "403"
     instance.stop()
     response = httpx2.get(f"http://127.0.0.1:{setup.port}/reset", timeout=30)
-    assert response.status_code == 503
+    assert response.status_code == 502
     assert "127.0." not in response.text
