@@ -6,7 +6,6 @@ hangs or floods the connection therefore cannot delay the probes of other target
 """
 
 import asyncio
-import contextlib
 import socket
 import ssl
 from typing import Final, NamedTuple, Protocol
@@ -282,9 +281,9 @@ async def _exchange(
     finally:
         if transport is not None:
             transport.abort()
-        if connection.result.done():  # Retrieve any error, or asyncio would log it as unhandled.
-            with contextlib.suppress(BaseException):
-                connection.result.exception()
+        # asyncio would log an error that nobody retrieves, including one that is still on its way.
+        if not connection.result.cancel() and not connection.result.cancelled():
+            connection.result.exception()
 
 
 async def _open_socket(address: str, port: int) -> socket.socket:

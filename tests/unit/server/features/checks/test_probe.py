@@ -598,3 +598,23 @@ def test_output_has_no_secret_of_the_url(url: str, masked: str) -> None:
         f"HTTP GET {masked}: 302 Found Location: {masked} "
         f"Output: No page {masked}, and the key *** is wrong"
     )
+
+
+async def test_reset_after_a_tcp_probe_is_not_logged_as_unhandled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The test's runner fails if the event loop reports an exception that nobody has retrieved."""
+    loop = asyncio.get_running_loop()
+
+    async def connect_and_be_reset(factory: Any, *, sock: Any, **_: Any) -> tuple[Any, Any]:
+        sock.close()
+        protocol = factory()
+        loop.call_soon(protocol.connection_lost, ConnectionResetError())
+        return Mock(), protocol
+
+    async def waits(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read()
+
+    monkeypatch.setattr(loop, "create_connection", connect_and_be_reset)
+
+    assert (await run_probe(waits, kind="tcp", target="127.0.0.1:{}")).status == "passing"
