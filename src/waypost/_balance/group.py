@@ -17,7 +17,7 @@ from typing import Final
 from waypost._balance.affinity import Ranking
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.least_response_time import LeastResponseTime
-from waypost._balance.policy import Policy, Random, Rng, RoundRobin
+from waypost._balance.policy import Policy, Rng
 from waypost._balance.shares import assign_shares
 from waypost.model import InstanceId
 
@@ -64,9 +64,8 @@ class Group:
         remaining = [endpoint for endpoint in self.endpoints if not endpoint.is_withdrawn]
         self.endpoints = tuple(remaining)
 
-        uses_weights = not isinstance(self.next_policy, Random | RoundRobin)
         due_ns = assign_shares(
-            self.endpoints, self.expected, zone, now_ns, uses_weights=uses_weights
+            self.endpoints, self.expected, zone, now_ns, uses_weights=self.next_policy.uses_weights
         )
 
         preferred = tuple(endpoint for endpoint in self.endpoints if endpoint.share)

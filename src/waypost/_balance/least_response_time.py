@@ -18,7 +18,7 @@ balancers of Finagle and Linkerd.
 
 from collections.abc import Mapping, Sequence
 from math import floor
-from typing import Final
+from typing import ClassVar, Final
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.latency import ALIKE
@@ -37,6 +37,7 @@ below this number, although they leave fast calls unreported for 30 ms at a time
 
 class LeastResponseTime:
     __slots__ = ("_overflow", "_random", "_tickets", "_working_set", "compared")
+    uses_weights: ClassVar[bool] = True
 
     def __init__(self, random: Rng) -> None:
         self._random = random

@@ -10,7 +10,7 @@ from heapq import heappop, heappush
 from itertools import accumulate, count, repeat
 from math import gcd, lcm
 from operator import mod
-from typing import Protocol
+from typing import ClassVar, Protocol
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.shares import lottery
@@ -44,6 +44,9 @@ class Policy(Protocol):
     must return one of the old or the new instances.
     """
 
+    uses_weights: ClassVar[bool]
+    """Whether the policy multiplies the shares by the registered weights."""
+
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to pick from, which are non-empty and sorted by id.
 
@@ -73,6 +76,7 @@ class Random:
     """
 
     __slots__ = ("_endpoints", "_random")
+    uses_weights: ClassVar[bool] = False
 
     def __init__(self, random: Rng) -> None:
         self._random = random
@@ -112,6 +116,7 @@ class Weighted:
     """
 
     __slots__ = ("_next", "_random", "_slot_counts")
+    uses_weights: ClassVar[bool] = True
 
     _next: Callable[[], TrackedEndpoint]
 
@@ -238,6 +243,7 @@ class RoundRobin:
     """
 
     __slots__ = ("_last", "_next", "_random")
+    uses_weights: ClassVar[bool] = False
 
     _next: Callable[[], TrackedEndpoint]
 
@@ -303,6 +309,7 @@ class Custom:
     """
 
     __slots__ = ("_endpoints", "_function", "_random")
+    uses_weights: ClassVar[bool] = True
 
     def __init__(self, function: PolicyFunction, random: Rng) -> None:
         self._function = function
