@@ -16,6 +16,8 @@ from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_M
 
 DURATION_MS_MAX: Final = 30 * 86_400_000
 """The longest duration in a plan. A longer one is more likely a mistake in the unit."""
+DEFAULT_MAX_SLOWDOWN: Final = 1.25
+"""Equal instances on different machines can differ by this factor."""
 
 RolloutFailureAction = Literal["rollback", "pause"]
 """The reaction to a rollout that fails."""
@@ -46,8 +48,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
     # A few rare errors should never matter.
     max_error_increase: Annotated[float, Meta(gt=0, le=100)] = 0.1
     """The percentage points by which the error rate may exceed 1.25 times the old version's."""
-    # Equal instances on different machines can differ by this much.
-    max_slowdown: Annotated[float, Meta(gt=1, le=1_000)] = 1.25
+    max_slowdown: Annotated[float, Meta(gt=1, le=1_000)] = DEFAULT_MAX_SLOWDOWN
     """The factor by which the latency may exceed the old version's."""
     warm_up_ms: _Duration = 0
     """How long the latency of each new instance is ignored, in milliseconds.

@@ -33,7 +33,7 @@ from waypost._protocol.reports.traffic import (
     bucket_of,
     upper_bound_s,
 )
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
 from waypost._server.features.traffic.rollouts.evidence import (
     ERROR_FACTOR,
     SIGNALS,
@@ -68,8 +68,6 @@ _REPAIRED_MAX: Final = 0.1
 """The share of repaired calls above which they distort the mean latency of cold instances."""
 _SKEW_MAX: Final = 1.25
 """The highest ``_Round.skew`` at which the two versions are assumed to serve similar calls."""
-DEFAULT_MAX_SLOWDOWN: Final = 1.25
-"""The default of a plan's ``max_slowdown``, which the limits for cold calls already include."""
 _OTHER_PATHS: Final = "\0", "\0"
 """The path of the new version's calls beyond ``_PATHS_MAX``. It never has old calls."""
 
@@ -359,6 +357,7 @@ class _LatencyComparison:
 
         # Buckets are logarithmic, so the allowances must be applied in seconds.
         mean_s = upper_bound_s(mean_bucket)
+        # The limits for cold calls already include the default.
         plan_factor = max(1, self._plan.max_slowdown / DEFAULT_MAX_SLOWDOWN)
         reference_s = max(mean_s, SLOWER_S_MIN) * plan_factor + baseline.distance_s
         return mean_bucket + BUCKETS_PER_DOUBLING * log2(reference_s / mean_s)

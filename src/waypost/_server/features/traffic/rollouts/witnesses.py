@@ -24,8 +24,8 @@ from math import log
 from typing import Final, NamedTuple
 
 from waypost._protocol.reports.traffic import REPORT_S
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.features.traffic.rollouts.comparison import DEFAULT_MAX_SLOWDOWN, Comparison
+from waypost._protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
+from waypost._server.features.traffic.rollouts.comparison import Comparison
 from waypost._server.features.traffic.rollouts.evidence import (
     DOUBT,
     PROOF,
