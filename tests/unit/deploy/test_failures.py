@@ -211,11 +211,7 @@ def test_registry_outage_undoes_the_trial(fleet: Fleet) -> None:
 
     assert not fleet.deploy("r2")
 
-    assert fleet.output == [
-        "Warning: The registry is down.",
-        "Warning: The registry is down.",
-        API_STAYS,
-    ]
+    assert fleet.output == ["Warning: The registry is down.", API_STAYS]
     assert fleet.running["m1"] == ["api r1"]
 
 
@@ -239,7 +235,6 @@ def test_lost_machine_keeps_the_registry_prepared(fleet: Fleet) -> None:
     assert fleet.running["m1"] == ["api r1"]
     assert "withdraw" not in fleet.registry.requests
     assert fleet.output == [
-        "Warning: m2: The connection has ended.",
         "Warning: m2: The connection has ended.",
         "Log: waypost logs api Run the command again when all machines can be reached.",
     ]

@@ -78,6 +78,7 @@ class Deploy:
         clock: Clock = Clock(),  # noqa: B008  (it is immutable)
     ) -> None:
         self._reporter = reporter
+        self._shown_errors = set[str]()
         self._anyway = options.anyway
         self._shipping = options.shipping
 
@@ -203,7 +204,7 @@ class Deploy:
             self._after_failed_version(step, failure)
             return False
         except WaypostError as error:
-            self._reporter.warning(error.message)
+            self._show_error(error)
             self._withdraw(self._schedule.current)
             return False
         return True
@@ -444,9 +445,15 @@ class Deploy:
         try:
             action()
         except WaypostError as error:
-            self._reporter.warning(error.message)
+            self._show_error(error)
             return False
         return True
+
+    def _show_error(self, error: WaypostError) -> None:
+        """Show each error once, because every request to a lost machine raises the same one."""
+        if error.message not in self._shown_errors:
+            self._shown_errors.add(error.message)
+            self._reporter.warning(error.message)
 
 
 def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
