@@ -406,5 +406,5 @@ def _closed_port_text(chosen: Listening, source: PortSource, others: set[Listeni
 
     ports = sorted({address.port for address in others})
     if ports:
-        problem += f" The program listens only on {ports_text(ports)}."
-    return f"{problem} {_PORT_FIXES[source]}"
+        return f"{problem} The program listens only on {ports_text(ports)}. {_PORT_FIXES[source]}"
+    return f"{problem} The program may still be starting. {_PORT_FIXES[source]}"
