@@ -213,9 +213,9 @@ def _address_text(text: str) -> str:
 @click.option(
     "--accept-data-loss",
     is_flag=True,
-    help="Start even if the log is corrupt or etcd was restored from a backup. Unreadable "
-    "data is discarded. With --etcd, the log is truncated at the failed entry that --shut-out "
-    "names.",
+    help="Start although writes are lost, because the log is corrupt or etcd was restored from a "
+    "backup. The node discards what it cannot read. With --etcd and --shut-out, it also discards "
+    "the log from the entry that has failed. Pass this option for one start only.",
 )
 @click.option("-v", "--verbose", is_flag=True, help="Include debug messages in the log.")
 @click.option("-q", "--quiet", is_flag=True, help="Log only warnings and errors.")
