@@ -35,6 +35,8 @@ _BLOCKING_FRAME_BYTES: Final = 1 << 30
 """The most data in a frame from a ``Use``. The proxy passes a long frame on without copying it."""
 _FIRST_BYTES: Final = RECORD_BYTES - HEADER.size
 """The data that fits into the TLS record in which a frame begins."""
+_WRITE_BYTES: Final = 4 * RECORD_BYTES
+"""The most data in one write. A timeout covers a whole write, however steadily the peer reads."""
 _SWEEP_S: Final = 0.25
 """The interval of the checks of the spares, and the time that the peer has to end a closed use."""
 _REFUSED_S: Final = 5.0
@@ -368,8 +370,8 @@ class Use:
             part = view[start : start + _BLOCKING_FRAME_BYTES]
             # Only the record with the header needs a copy.
             sock.sendall(HEADER.pack(len(part)) + part[:_FIRST_BYTES])
-            if len(part) > _FIRST_BYTES:
-                sock.sendall(part[_FIRST_BYTES:])
+            for offset in range(_FIRST_BYTES, len(part), _WRITE_BYTES):
+                sock.sendall(part[offset : offset + _WRITE_BYTES])
         self._unfinished_writes -= 1
         return len(view)
 

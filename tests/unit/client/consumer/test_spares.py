@@ -8,6 +8,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -96,6 +97,16 @@ async def test_large_write_arrives_whole_and_leaves_a_spare(
     await caller.finish(use, program)
     await caller.call()
     assert caller.opened == 1
+
+
+async def test_timeout_of_a_large_write_applies_to_each_piece(caller: Caller) -> None:
+    pieces: list[bytes] = []
+    tls: Any = SimpleNamespace(sock=SimpleNamespace(sendall=pieces.append))
+
+    Use(tls, caller.spares).send(bytes(4 << 20))
+
+    assert sum(map(len, pieces)) > 4 << 20
+    assert max(map(len, pieces)) <= 64 << 10
 
 
 async def test_child_leaves_a_use_alone_before_its_callbacks_have_run(
