@@ -266,7 +266,6 @@ async def reply_with_entries(
     """
     name = result.service
     sites = result.sites
-    cache_key = _cache_key(call, result, endpoint)
 
     def current_version() -> Version:
         if sites == [call.state]:
@@ -278,7 +277,13 @@ async def reply_with_entries(
 
     # Each principal's filtered queries have their own lane, so they cannot delay the usual query.
     audience = call.state.audience if call.query.is_narrowed else None
-    parts = await call.cached_body(cache_key, current_version, build, _ServiceLane(name, audience))
+    lane = _ServiceLane(name, audience)
+    while True:
+        cache_key = _cache_key(call, result, endpoint)
+        parts = await call.cached_body(cache_key, current_version, build, lane)
+        # If a node has appeared meanwhile, another principal's build may have revealed it.
+        if cache_key == _cache_key(call, result, endpoint):
+            break
 
     headers = read_headers(call.reads, result.index, call.query, result.replica_age_ms)
     return response_of(parts, JSON, headers)

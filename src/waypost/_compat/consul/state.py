@@ -162,11 +162,15 @@ class ConsulState:
 
     def body_key(self, service: ServiceName, namespace: str) -> Hashable:
         """Return ``service_key`` with the principal's access to the nodes, for a whole response."""
+        key = self.service_key(service, namespace)
+        if self.reads.catalog.shows_registered_nodes():
+            return key
+
         # An instance without a node name shows the node of its host, which its service does not
-        # make visible. The response then depends on all other grants of the principal.
-        has_nodes = bool(self.whole.catalog.nodes.entries)
-        may_hide_nodes = has_nodes and not self.reads.catalog.shows_registered_nodes()
-        return self.service_key(service, namespace), self.audience if may_hide_nodes else None
+        # make visible. The response then depends on all other grants of the principal. Without
+        # nodes, the revision changes the key as soon as one appears.
+        nodes = self.whole.catalog.nodes
+        return key, self.audience if nodes.entries else nodes.revision
 
     def service_version(self, service: ServiceName) -> Version:
         """Return the version that a cached response about a service must have.

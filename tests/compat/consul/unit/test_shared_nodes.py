@@ -1,5 +1,6 @@
 """Services with different tokens share a node without being able to harm each other."""
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,9 @@ from dnslib import DNSRecord
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer, secured_config
 from tests.support.secured import allow, bearer, connected
+from tests.support.waiting import wait_until
+from waypost._compat.consul.call import Call
+from waypost._compat.consul.lookups import CachedService, Member
 from waypost._protocol.native import wire
 from waypost._server.catalog.snapshot_format import dump, load
 
@@ -182,3 +186,40 @@ async def test_cached_response_does_not_show_a_hidden_node(server: LocalServer) 
     for path in ("/v1/health/service/orders", "/v1/catalog/service/orders"):
         assert "secret" in json.dumps(await neighbor.get(path))
         assert "secret" not in json.dumps(await stranger.get(path))
+
+
+async def test_node_that_appears_during_a_shared_build_stays_hidden(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = await Tenant.create(server, "ann", admin=True)
+    await admin.put("/api/v1/services/orders/instances/o", {"host": "127.1.0.9", "port": 1}, 201)
+    neighbor = await Tenant.create(server, "neighbor", resolve=("orders", "billing"))
+    stranger = await Tenant.create(server, "stranger", resolve=("orders",))
+
+    has_node = asyncio.Event()
+    keys: list[object] = []
+    members = CachedService.members
+    cached_body = Call.cached_body
+
+    async def delayed_members(service: CachedService) -> list[Member]:
+        await has_node.wait()
+        return await members(service)
+
+    async def noted_body(call: Call, key: Any, *arguments: Any) -> list[bytes]:
+        keys.append(key)
+        return await cached_body(call, key, *arguments)
+
+    monkeypatch.setattr(CachedService, "members", delayed_members)
+    monkeypatch.setattr(Call, "cached_body", noted_body)
+    building = asyncio.create_task(neighbor.get("/v1/health/service/orders"))
+    await wait_until(lambda: len(keys) == 1, "the build has begun")
+    waiting = asyncio.create_task(stranger.get("/v1/health/service/orders"))
+    await wait_until(lambda: len(keys) == 2, "the second request waits")
+    assert keys[0] == keys[1]
+
+    node = {"Node": "127.1.0.9", "Address": "127.1.0.9", "NodeMeta": {"rack": "secret"}}
+    await admin.put("/v1/catalog/register", node | {"Service": {"Service": "billing"}})
+    has_node.set()
+
+    assert "secret" in json.dumps(await building)
+    assert "secret" not in json.dumps(await waiting)
