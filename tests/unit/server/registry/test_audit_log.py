@@ -304,6 +304,20 @@ def test_newest_first_reverses_the_intact_recent_lines(
     assert found == b"".join(line for n, line in enumerate(lines[::-1], 1) if (60 - n) % 7 >= 2)
 
 
+def test_read_continues_if_a_merge_deletes_a_file(tmp_path: Path) -> None:
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: WALL_MS)) as trail:
+        (folder := tmp_path / audit_log.FOLDER).mkdir(exist_ok=True)
+        files = [folder / f"{number:020}.jsonl" for number in (1, 2)]
+        for file in files:
+            file.write_bytes(b'{"time":"1"}\n')
+
+        lines = trail.lines("", newest_first=True)
+        assert next(lines) == b'{"time":"1"}\n'
+        files[0].unlink()
+
+        assert list(lines) == []
+
+
 async def test_newest_lines_cost_the_same_in_a_long_log(tmp_path: Path) -> None:
     steps = []
     for count in 500, 20_000:

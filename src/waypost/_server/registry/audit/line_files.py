@@ -88,7 +88,8 @@ class LineFiles:
         written.result()
         read = _read_backward if newest_first else _read_forward
         for path in sorted(self._files(), reverse=newest_first):
-            with path.open("rb") as file:
+            # A merge may have moved the file's lines into the next one since the listing.
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
                 # An old line does not end the search, because a leader's clock can be wrong.
                 for lines in read(file):
                     recent = [line for line in lines if time_of(line) >= since]
