@@ -84,6 +84,24 @@ def test_failure_on_one_machine_undoes_both(fleet: Fleet) -> None:
     assert fleet.running == {"m1": ["api r1"], "m2": ["api r1"]}
 
 
+@pytest.mark.parametrize(
+    ("command", "kept", "version"),
+    [("sync --file-system", [], "r1"), ("systemctl daemon-reload", ["ads", "api"], "r2")],
+)
+def test_failed_acceptance_keeps_only_what_a_machine_has_accepted(
+    fleet: Fleet, command: str, kept: list[str], version: str
+) -> None:
+    fleet.install("r1", service("ads") + service("api"))
+    fleet.release("r2", service("ads") + service("api"))
+    fleet.after["start api r2 m1"] = lambda: fleet.m1.failing.append(command)
+
+    assert not fleet.deploy("r2")
+
+    assert fleet.m1.booted == [f"ads {version}", f"api {version}"]
+    assert ("already new: ads, api." in fleet.output[-1]) == bool(kept)
+    assert kept or fleet.registry.requests["withdraw"] == [[]]
+
+
 def test_failure_names_the_programs_that_are_already_new(fleet: Fleet) -> None:
     fleet.release("r1", job("migrate") + service("api") + worker("mail"), mail="crash")
 

@@ -28,7 +28,7 @@ from waypost._deploy.planning.reporting import (
 from waypost._deploy.planning.schedule import GATHER, Failed, Waiting
 from waypost._deploy.planning.step import Step
 from waypost._protocol.reports.traffic import REPORT_S
-from waypost.errors import WaypostError
+from waypost.errors import Rejected, WaypostError
 
 _LAST_REPORTS_S: Final = REPORT_S + 1
 """The time in which the last reports on a stopped version arrive, with a second for the network."""
@@ -345,9 +345,20 @@ class Releaser:
             restarts.append(f"An earlier deploy had stopped it on {machine}.")
 
     def _accept(self, steps: Sequence[Step], machine: str) -> None:
-        self.done.extend([step for step in steps if step not in self.done])
+        # They count from now on, because a machine that is lost may still have accepted them.
+        added = [step for step in steps if step not in self.done]
+        self.done.extend(added)
 
-        versions = self._fleet.machines[machine].accept([step.name for step in steps])
+        try:
+            versions = self._fleet.machines[machine].accept([step.name for step in steps])
+        except Rejected:
+            accepted = self._fleet.machines[machine].accepted()
+            for step in added:
+                current = accepted.get(step.name)
+                is_new = current is not None and current.version == step.versions[machine]
+                if not is_new and not step.runs_once:  # A job has run in any case.
+                    self.done.remove(step)
+            raise
         self._writer.accept(steps, machine, versions)
 
     def _stop_on_old_machines(self, step: Step) -> Waiting[None]:
