@@ -104,13 +104,18 @@ def test_moving_data_never_runs_twice(fleet: Fleet) -> None:
 def test_every_interruption_leaves_accepted_versions_and_converges(
     fleet: Fleet, fault: str
 ) -> None:
-    fleet.install("r1", SHOP + database())
+    shop = SHOP + service("ads", "m2", calls=["api"])  # It is in one wave with web.
+    fleet.m2.grants = "ads", "api", "db", "mail", "migrate", "report", "web"
+    fleet.install("r1", shop + database())
     record = fleet.registry.record
     for name, host in fleet.hosts.items():
         shutil.copytree(host.root, fleet.folder / "copies" / name, symlinks=True)
 
-    fleet.install("r2", SHOP + database(version="8"))
-    expected = {"m1": ["api r2", "db 8"], "m2": ["api r2", "mail r2", "report r2", "web r2"]}
+    fleet.install("r2", shop + database(version="8"))
+    expected = {
+        "m1": ["api r2", "db 8"],
+        "m2": ["ads r2", "api r2", "mail r2", "report r2", "web r2"],
+    }
     count = fleet.counts["requests" if fault == "kill" else "operations"]
     assert count > 40
 
