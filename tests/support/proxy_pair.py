@@ -99,11 +99,11 @@ async def proxy_pair(directory: Path) -> AsyncIterator[ProxyPair]:
             stack.push_async_callback(core.close)
             return core
 
-        source = (await client("web", "db")).certificate_source("")
+        keeper = (await client("web", "db")).certificate_keeper("")
         inbound = InboundProxy(await client("db"), "db", expects_enforcement=False)
         stack.push_async_callback(inbound.close)
         await inbound.settled()
-        certificate = await wait_until(lambda: source.current)
+        certificate = await wait_until(lambda: keeper.current)
         assert certificate is not None
         program = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=512))
         program.setblocking(False)

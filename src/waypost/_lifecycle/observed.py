@@ -455,7 +455,7 @@ class ObservedServer(Server):
     def report_to(self, core: ClientCore, registration: Registration) -> None:
         self._destination = core, registration
         if core.traffic is not None:
-            core.traffic.source = "provider"
+            core.traffic.kind = "provider"
 
         for worker in self.selected:
             worker.poll()

@@ -125,7 +125,9 @@ def validate_check_id(check_id: str) -> None:
         )
 
 
-def validate_check_owner(service: ServiceName, instance_id: InstanceId, node: NodeName) -> None:
+def validate_instance_or_node(
+    service: ServiceName, instance_id: InstanceId, node: NodeName
+) -> None:
     """Raise ``Invalid`` unless the arguments identify exactly one instance or node."""
     if bool(service) == bool(node):
         raise Invalid(

@@ -120,7 +120,7 @@ class Certificate(msgspec.Struct, frozen=True, eq=False, dict=True):
         return {}
 
 
-class CertificateSource:
+class CertificateKeeper:
     """Keeps one certificate valid. It runs on the client loop.
 
     Attributes:

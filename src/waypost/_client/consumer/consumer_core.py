@@ -37,7 +37,7 @@ from waypost.errors import Unavailable
 from waypost.model import ServiceName, validate_service
 
 if TYPE_CHECKING:
-    from waypost._client.consumer.certificate import CertificateSource
+    from waypost._client.consumer.certificate import CertificateKeeper
 
 SWEEP_S: Final = 10.0
 """How often a client looks for unused services. This is the precision of the idle limits."""
@@ -56,8 +56,8 @@ class ConsumerCore:
         """
         self.options = options
         self.timeout_s = options.timeout_s
-        self._certificates: dict[ServiceName, CertificateSource] = {}
-        """The sources by the name that they serve. The key "" holds the source for calls."""
+        self._certificates: dict[ServiceName, CertificateKeeper] = {}
+        """The keepers by the name that they serve. The key "" holds the keeper for calls."""
         self._services: dict[tuple[object, ...], LiveService] = {}
 
         name = ",".join(sorted(map(str, options.addresses)))
@@ -162,19 +162,19 @@ class ConsumerCore:
                 panic=panic,
                 default_policy=default_policy,
                 traffic=self.traffic,
-                certificate_source=self.certificate_source,
+                certificate_keeper=self.certificate_keeper,
             )
             return created
 
         return self._client_loop.call(begin)
 
-    def certificate_source(self, service: ServiceName = "") -> "CertificateSource":
-        """Return the source of the certificate for calls, or for serving a name."""
+    def certificate_keeper(self, service: ServiceName = "") -> "CertificateKeeper":
+        """Return the keeper of the certificate for calls, or for serving a name."""
         if service not in self._certificates:
-            from waypost._client.consumer.certificate import CertificateSource, CredentialCache
+            from waypost._client.consumer.certificate import CertificateKeeper, CredentialCache
 
             cache = CredentialCache(self.options, self.cache, ".certificate")
-            self._certificates[service] = CertificateSource(
+            self._certificates[service] = CertificateKeeper(
                 self.channel, self.namespace, cache, self.timeout_s, service
             )
         return self._certificates[service]
@@ -243,8 +243,8 @@ class ConsumerCore:
     async def _close_components(self, leave: Callable[[], Awaitable[None]]) -> None:
         self._sweep_timer.cancel()
         self.pauses.close()
-        for source in self._certificates.values():
-            source.close()
+        for keeper in self._certificates.values():
+            keeper.close()
 
         try:
             await leave()
@@ -269,8 +269,8 @@ class ConsumerCore:
         self._learn_namespace(connection)
         connection.on_data = self.pauses.note_running
         self._restore(connection)
-        for source in self._certificates.values():
-            source.request_now()
+        for keeper in self._certificates.values():
+            keeper.request_now()
 
     def _restore(self, connection: NodeConnection) -> None:
         """Resume the watches. A subclass extends this method to restore its own state."""

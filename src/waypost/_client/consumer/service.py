@@ -40,7 +40,7 @@ from waypost.errors import NoInstance, Unavailable
 from waypost.model import Change, Instance, Query, Record, ServiceName
 
 if TYPE_CHECKING:
-    from waypost._client.consumer.certificate import Certificate, CertificateSource
+    from waypost._client.consumer.certificate import Certificate, CertificateKeeper
     from waypost._client.consumer.spares import Spares
 
 log = SafeLogger("waypost.client")
@@ -69,29 +69,29 @@ class ServiceTls:
     """The client certificate for one ``LiveService``. It is requested when an instance needs it."""
 
     def __init__(
-        self, open_source: "Callable[[], CertificateSource] | None", on_change: Callable[[], None]
+        self, open_keeper: "Callable[[], CertificateKeeper] | None", on_change: Callable[[], None]
     ) -> None:
         """``on_change`` is called if the certificate or its error changes."""
-        self._open_source = open_source
+        self._open_keeper = open_keeper
         self._on_change = on_change
-        self._source: CertificateSource | None = None
+        self._keeper: CertificateKeeper | None = None
         self.certificate: Certificate | None = None
         """The latest certificate, if any instance has needed one."""
 
     @property
     def is_pending(self) -> bool:
         """Whether a certificate is needed, and the first request for it has not ended yet."""
-        return self._source is not None and not self._source.is_settled.is_set()
+        return self._keeper is not None and not self._keeper.is_settled.is_set()
 
     @property
     def spares(self) -> "Spares | None":
         """The client's unused TLS connections, if any instance has needed a certificate."""
-        return None if self._source is None else self._source.spares
+        return None if self._keeper is None else self._keeper.spares
 
     async def wait_for_first_request(self) -> None:
         """Wait until the first request has ended with a certificate or an error."""
-        if self._source is not None:
-            await self._source.is_settled.wait()
+        if self._keeper is not None:
+            await self._keeper.is_settled.wait()
 
     def select_reachable(
         self, service: ServiceName, records: Sequence[Record], *, is_enforced: bool
@@ -109,26 +109,26 @@ class ServiceTls:
                 f"The service {service!r} enforces mutual TLS, and has no usable instance with "
                 "it at this site. Start one with 'waypost run --mtls'."
             )
-        if self._open_source is None or not with_tls:
+        if self._open_keeper is None or not with_tls:
             return Reachable(records, why)
 
-        if self._source is None:
-            self._source = self._open_source()
-            self._source.on_change.append(self._on_change)
+        if self._keeper is None:
+            self._keeper = self._open_keeper()
+            self._keeper.on_change.append(self._on_change)
 
-        certificate = self._source.current
+        certificate = self._keeper.current
         if certificate is not None:
             self.certificate = certificate
             return Reachable(records, why)
 
         without_tls = [record for record in records if not has_mutual_tls(record.instance)]
-        why = f"The client has no certificate for mutual TLS. {self._source.error or ''}".strip()
+        why = f"The client has no certificate for mutual TLS. {self._keeper.error or ''}".strip()
         return Reachable(without_tls, why)
 
     def close(self) -> None:
         """Stop calling ``on_change``."""
-        if self._source is not None:
-            self._source.on_change.remove(self._on_change)
+        if self._keeper is not None:
+            self._keeper.on_change.remove(self._on_change)
 
 
 class _Called(NamedTuple):
@@ -167,7 +167,7 @@ class LiveService:
         panic: bool = False,
         default_policy: PolicyName = DEFAULT_POLICY,
         traffic: TrafficReporter | None = None,
-        certificate_source: "Callable[[], CertificateSource] | None" = None,
+        certificate_keeper: "Callable[[], CertificateKeeper] | None" = None,
     ) -> None:
         """Subscribe to a view.
 
@@ -179,7 +179,7 @@ class LiveService:
         self._clock_ns = clock_ns
         self._timeout_s = timeout_s
         self.freshness = Freshness(live_view, pauses, client_loop, lambda: self.is_ready)
-        self.tls = ServiceTls(certificate_source, on_change=self.refresh)
+        self.tls = ServiceTls(certificate_keeper, on_change=self.refresh)
         self.traffic = ServiceTraffic(live_view, traffic)
 
         # The pool

@@ -121,10 +121,10 @@ class TrafficReporter:
         """Whether a report will follow, so that ``schedule`` has nothing to do."""
         self.pause_count = 0
         """The number of pauses that the process has had."""
-        self.source: TrafficSource = "python"
+        self.kind: TrafficSource = "python"
         """The kind of program that has counted the attempts, which each report names."""
         self.proxied: dict[ServiceName, TrafficSource] = {}
-        """In a proxy, the source to name for each service instead of ``source``.
+        """In a proxy, the kind to name for each service instead of ``kind``.
 
         The value is "proxy" if the counts are HTTP requests, and "tcp" if they are connections.
         """
@@ -191,7 +191,7 @@ class TrafficReporter:
         then names another one, the counts so far are stored under the wrong service names.
         """
         # Taking the reports resets the counts. The reports themselves are thrown away.
-        self.tally.take_reports(self.source, consumer="", period_ms=0)
+        self.tally.take_reports(self.kind, consumer="", period_ms=0)
 
     def close(self) -> None:
         """Send the last report."""
@@ -224,26 +224,26 @@ class TrafficReporter:
         if self.tally.uncounted:  # Some open streams are too young to count, so report them later.
             self.schedule()
 
-        reports = self.tally.take_reports(self.source, own_name(self._namespace.name), period_ms)
+        reports = self.tally.take_reports(self.kind, own_name(self._namespace.name), period_ms)
         connection = self._channel.connection
         if connection is None or not connection.welcome.traffic_ms:
             return
 
         if self.proxied:
-            reports = list(self._by_source(reports))
+            reports = list(self._by_kind(reports))
         for report in reports:
             response = connection.start_request(wire.TRAFFIC, wire.encode(report))
             response.add_done_callback(self._set_pace)
 
-    def _by_source(self, reports: list[TrafficReport]) -> Iterator[TrafficReport]:
-        """Split each report into one report per source, according to ``proxied``."""
+    def _by_kind(self, reports: list[TrafficReport]) -> Iterator[TrafficReport]:
+        """Split each report into one report per kind, according to ``proxied``."""
         for report in reports:
             parts = dict[TrafficSource, TrafficReport]()
             for name in report.services.keys() | report.calls.keys():
                 # Only a proxy fills ``proxied``, so a service without an entry was proxied too.
-                source = self.proxied.get(name, "proxy")
-                empty = replace(report, services={}, calls={}, source=source)
-                part = parts.setdefault(source, empty)
+                kind = self.proxied.get(name, "proxy")
+                empty = replace(report, services={}, calls={}, source=kind)
+                part = parts.setdefault(kind, empty)
                 if name in report.services:
                     part.services[name] = report.services[name]
                 if name in report.calls:

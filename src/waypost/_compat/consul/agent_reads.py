@@ -43,7 +43,7 @@ _PROXY_HEADERS: Final = frozenset(("forwarded", "x-forwarded-for"))
 _MEMBER_ALIVE: Final = 1
 _MEMBER_FAILED: Final = 4
 """The values of a member's ``Status`` in Serf, Consul's gossip library."""
-_EPOCH: Final = "1970-01-01T00:00:00Z"
+_BUILD_DATE: Final = "1970-01-01T00:00:00Z"
 _HTTP_STATUSES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
 """The HTTP status for each health status. ``_worst`` relies on the order, from best to worst."""
 
@@ -64,7 +64,7 @@ async def self_(call: Call) -> BufferedResponse:
         "Revision": "",
         "Server": agent.is_server,
         "Version": CONSUL_VERSION,
-        "BuildDate": _EPOCH,
+        "BuildDate": _BUILD_DATE,
     }
     consul = {
         "bootstrap": "false",
@@ -116,7 +116,9 @@ async def members(call: Call) -> Response:
 
 
 async def version(call: Call) -> BufferedResponse:
-    return call.plain({"SHA": "", "BuildDate": _EPOCH, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
+    return call.plain(
+        {"SHA": "", "BuildDate": _BUILD_DATE, "HumanVersion": CONSUL_VERSION, "FIPS": ""}
+    )
 
 
 async def services(call: Call) -> Response:

@@ -1,4 +1,4 @@
-"""Keep a learner up to date: ``CatchUp`` fetches entries, and ``CatchUpSource`` sends them.
+"""Keep a learner up to date: ``CatchUp`` fetches entries, and ``CatchUpSender`` sends them.
 
 A learner sends a long-polling ``Fetch`` request, and receives entries as soon as its peer has
 delivered them to its own state machine. Only one request is in flight at a time. Only the response
@@ -61,7 +61,7 @@ class Learner(msgspec.Struct):
     """The index of the snapshot being sent to the learner, or 0 if there is none."""
 
 
-class CatchUpSource:
+class CatchUpSender:
     def __init__(self, log: LocalLog, outbox: Outbox, heartbeat: Ns, election: Ns) -> None:
         self._log = log
         self._outbox = outbox

@@ -139,8 +139,8 @@ class Handover:
         """Resume as a member or as a learner, from the state recovered from disk."""
         self._log.now = now
         known = self._known
-        is_epoch_record_lost = known.newest is None and bool(boot.entries)
-        if is_epoch_record_lost:
+        is_epoch_note_lost = known.newest is None and bool(boot.entries)
+        if is_epoch_note_lost:
             self._boot_without_epoch(boot)
             return
 

@@ -24,7 +24,7 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.epoch import Epoch, Peer, Proposed, encode_proposed
 from waypost._consensus.core.settings import Settings
-from waypost._consensus.epochs.catch_up import CatchUp, CatchUpSource
+from waypost._consensus.epochs.catch_up import CatchUp, CatchUpSender
 from waypost._consensus.epochs.handover import EpochExchange, Handover
 from waypost._consensus.epochs.local_log import KnownEpochs, LocalLog, MakeCore
 from waypost._consensus.epochs.peer_messages import (
@@ -50,12 +50,12 @@ from waypost.errors import ProtocolViolation
 __all__ = ["MakeCore", "Member", "MemberStatus", "Step"]
 
 
-def status_of(log: LocalLog, catch_up: CatchUp, source: CatchUpSource) -> MemberStatus:
+def status_of(log: LocalLog, catch_up: CatchUp, sender: CatchUpSender) -> MemberStatus:
     """Return the node's status, including the progress of the learners that fetch from it."""
     known = log.known
     core = log.core
     learner_log = log.learner_log
-    learners = tuple((nid, learner.commit) for nid, learner in source.learners.items())
+    learners = tuple((nid, learner.commit) for nid, learner in sender.learners.items())
 
     if core is not None:
         core_status = core.status
@@ -142,7 +142,7 @@ class Member:
         self._handover = Handover(me, self._log, self._outbox, self._requests)
         self._exchange = EpochExchange(self._known, self._handover, self._outbox)
         self._catch_up = CatchUp(self._log, self._handover, self._outbox, settings.election, random)
-        self._catch_up_source = CatchUpSource(
+        self._catch_up_sender = CatchUpSender(
             self._log, self._outbox, settings.heartbeat, settings.election
         )
         self._read_index = ReadIndexRequests(
@@ -168,14 +168,14 @@ class Member:
             FOREVER if core is None else core.deadline,
             self._handover.seal_wait.deadline,
             self._catch_up.deadline,
-            self._catch_up_source.deadline,
+            self._catch_up_sender.deadline,
             self._exchange.announcement.deadline,
             self._read_index.deadline,
         )
 
     @property
     def status(self) -> MemberStatus:
-        return status_of(self._log, self._catch_up, self._catch_up_source)
+        return status_of(self._log, self._catch_up, self._catch_up_sender)
 
     @property
     def members(self) -> dict[Nid, Peer]:
@@ -268,7 +268,7 @@ class Member:
             me=self._me,
             last=status.last,
             matches=dict(status.matches),
-            learners=self._catch_up_source.learners,
+            learners=self._catch_up_sender.learners,
             living=self._live_peers.at(now),
         )
 
@@ -322,7 +322,7 @@ class Member:
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, *, ok: bool) -> None:
         self._set_time(now)
         # The transfer was requested either for a learner or by the core.
-        if not self._catch_up_source.snapshot_sent(to, ok=ok):
+        if not self._catch_up_sender.snapshot_sent(to, ok=ok):
             self._log.snapshot_sent(to, index, ok=ok)
 
     def external_log_changed(self, now: Ns) -> None:
@@ -345,7 +345,7 @@ class Member:
             self._exchange.repeat_announcement(now)
         if now >= self._read_index.deadline:
             self._read_index.tick(now)
-        if now >= self._catch_up_source.deadline:
+        if now >= self._catch_up_sender.deadline:
             self._serve_learners()
 
     # Output for the driver
@@ -363,7 +363,7 @@ class Member:
             self._log.advance()
             self._handover.leave_if_sealed()
             # A change of epoch always makes the status due, and new entries only concern learners.
-            if outbox.status_is_due or self._catch_up_source.learners:
+            if outbox.status_is_due or self._catch_up_sender.learners:
                 self._react_to_log_changes()
             step = outbox.next_step()
         return self._remaining_output() if step is None else step
@@ -388,7 +388,7 @@ class Member:
         Call this after anything that can commit entries or change the epoch. It compares the state
         with that of its previous call, so an unnecessary call is harmless.
         """
-        if self._catch_up_source.is_due:
+        if self._catch_up_sender.is_due:
             self._serve_learners()
 
         number = self._known.newest_number
@@ -460,19 +460,19 @@ class Member:
         if fetch.epoch is not None:
             self._handover.learn(fetch.epoch)
         self._exchange.compare(src, fetch.number)
-        self._catch_up_source.on_fetch(self._now, src, fetch)
+        self._catch_up_sender.on_fetch(self._now, src, fetch)
         self._serve_learners()
 
     def _serve_learners(self) -> None:
         """Send new entries or heartbeats to the learners."""
         core = self._log.core
         if core is None:
-            self._catch_up_source.send_entries(
+            self._catch_up_sender.send_entries(
                 self._now, self._catch_up.leader, self._catch_up.fresh
             )
         else:
             status = core.status
-            self._catch_up_source.send_entries(self._now, status.leader, status.fresh)
+            self._catch_up_sender.send_entries(self._now, status.leader, status.fresh)
 
     def _set_time(self, now: Ns) -> None:
         self._now = now

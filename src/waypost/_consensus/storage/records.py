@@ -50,7 +50,7 @@ BODY_START = 2 * SECTOR
 """The offset of the first batch in a segment."""
 BATCH_HEADER_BYTES = 56
 
-# The kinds of local records. Log entries use the kinds below ``LOCAL_KINDS``.
+# The kinds of notes. Log entries use the kinds below ``LOCAL_KINDS``.
 KIND_HARD = LOCAL_KINDS
 KIND_TRUNCATE = LOCAL_KINDS + 1
 KIND_SNAPMARK = LOCAL_KINDS + 2
@@ -95,7 +95,7 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     """The last index of the log after this batch."""
     frames_crc: int
     notes: int
-    """The number of local records (frames other than log entries) in the segment so far.
+    """The number of notes (frames other than log entries) in the segment so far.
 
     The count includes this batch.
     """
@@ -135,20 +135,20 @@ class EpochLeft(msgspec.Struct, frozen=True, gc=False):
     epoch: Epoch
 
 
-Record = Entry | HardState | Truncate | SnapshotMeta | Hole | EpochStarted | EpochLeft
+LogRecord = Entry | HardState | Truncate | SnapshotMeta | Hole | EpochStarted | EpochLeft
 
 
 class Frame(msgspec.Struct, frozen=True, gc=False):
     """A frame read from disk.
 
-    ``record`` is set for every log entry, even if its payload is damaged (``is_whole`` is then
-    False). It is None for a local record that is damaged or of an unknown kind.
+    ``log_record`` is set for every log entry, even if its payload is damaged (``is_whole`` is then
+    False). It is None for a note that is damaged or of an unknown kind.
     """
 
     offset: int
     header: FrameHeader
     is_whole: bool
-    record: Record | None
+    log_record: LogRecord | None
 
     @property
     def end(self) -> int:
@@ -162,7 +162,7 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
     @property
     def is_sound(self) -> bool:
         """True if the frame is intact and could be decoded."""
-        return self.is_whole and self.record is not None
+        return self.is_whole and self.log_record is not None
 
 
 class Gap(msgspec.Struct, frozen=True, gc=False):
@@ -254,7 +254,7 @@ def encode_truncate(start: Index) -> bytes:
 
 
 def encode_snapmark(snap: SnapshotMeta) -> bytes:
-    # The record has no payload, so the header's ``prev`` and ``flags`` fields carry the values.
+    # The note has no payload, so the header's ``prev`` and ``flags`` fields carry the values.
     return pack(KIND_SNAPMARK, snap.index, snap.ballot, prev=snap.chain, flags=snap.kind)
 
 
@@ -302,37 +302,39 @@ def body_at(data: bytes, start: int, end: int) -> list[Frame | Gap]:
 
 def _frame(data: bytes, offset: int, header: FrameHeader) -> Frame:
     is_whole = payload_is_whole(header, data, offset)
-    return Frame(offset, header, is_whole, _record(data, offset, header, is_whole=is_whole))
+    return Frame(offset, header, is_whole, _log_record(data, offset, header, is_whole=is_whole))
 
 
-def _record(data: bytes, offset: int, header: FrameHeader, *, is_whole: bool) -> Record | None:
-    """Decode a frame. Return None for a local record that is damaged or of an unknown kind."""
+def _log_record(
+    data: bytes, offset: int, header: FrameHeader, *, is_whole: bool
+) -> LogRecord | None:
+    """Decode a frame. Return None for a note that is damaged or of an unknown kind."""
     kind = header.kind
     if kind < LOCAL_KINDS:
         return Entry(header.index, header.ballot, kind, data[offset : offset + header.frame_bytes])
     if not is_whole:
         return None
 
-    # A local record stores its values in the header fields, as in the ``encode_`` functions.
-    record: Record | None = None
+    # A note stores its values in the header fields, as in the ``encode_`` functions.
+    log_record: LogRecord | None = None
     if kind == KIND_HARD and header.length == _ACCEPTED.size:
         epoch, round_, node, _ = _ACCEPTED.unpack_from(data, offset + HEADER_BYTES)
         is_suspect = bool(header.flags & _SUSPECT)
-        record = HardState(
+        log_record = HardState(
             promised=header.ballot,
             accepted=Ballot(epoch, round_, node),
             commit=header.index,
             suspect=is_suspect,
         )
     elif kind == KIND_TRUNCATE:
-        record = Truncate(header.index)
+        log_record = Truncate(header.index)
     elif kind == KIND_SNAPMARK:
-        record = SnapshotMeta(header.index, header.ballot, kind=header.flags, chain=header.prev)
+        log_record = SnapshotMeta(header.index, header.ballot, kind=header.flags, chain=header.prev)
     elif kind == KIND_HOLE:
-        record = Hole(header.index)
+        log_record = Hole(header.index)
     elif kind in (KIND_EPOCH, KIND_LEFT):
-        record = _epoch_record(kind, payload_at(header, data, offset))
-    return record
+        log_record = _epoch_note(kind, payload_at(header, data, offset))
+    return log_record
 
 
 def payload_at(header: FrameHeader, data: bytes, offset: int) -> bytes:
@@ -341,11 +343,11 @@ def payload_at(header: FrameHeader, data: bytes, offset: int) -> bytes:
     return data[begin : begin + header.length]
 
 
-def _epoch_record(kind: int, payload: bytes) -> Record | None:
+def _epoch_note(kind: int, payload: bytes) -> LogRecord | None:
     try:
         epoch = decode_epoch(payload)
     except UNDECODABLE:
-        return None  # The record is intact, so it may come from a newer Waypost version.
+        return None  # The note is intact, so it may come from a newer Waypost version.
     return EpochStarted(epoch) if kind == KIND_EPOCH else EpochLeft(epoch)
 
 

@@ -58,7 +58,7 @@ class Damage(msgspec.Struct, frozen=True):
 
 
 class ReplayedLog:
-    """The entries of the log, the latest value of each other record, and the damage found."""
+    """The entries of the log, the latest value of each note, and the damage found."""
 
     def __init__(self) -> None:
         self.first: Index = 1
@@ -66,7 +66,7 @@ class ReplayedLog:
         self.entries: list[Entry] = []
         self._checksum_before_first = UNKNOWN_CHECKSUM
 
-        # The latest value of each record that is not an entry
+        # The latest value of each note
         self.hard = HardState()
         self.snapshot = NO_SNAPSHOT
         self.epoch: Epoch | None = None
@@ -157,14 +157,14 @@ class DoubtfulEntries(msgspec.Struct, frozen=True):
     cause: Damage
 
 
-class _DoubtfulRecord:
-    """The reasons why the latest record of one kind may not have been read."""
+class _DoubtfulNote:
+    """The reasons why the latest note of one kind may not have been read."""
 
     def __init__(self) -> None:
         self.gap: Damage | None = None
-        """The location of unreadable bytes that may have contained such a record."""
+        """The location of unreadable bytes that may have contained such a note."""
         self.corrupt: Damage | None = None
-        """The location of a record that was found but cannot be decoded."""
+        """The location of a note that was found but cannot be decoded."""
 
     @property
     def damage(self) -> Damage | None:
@@ -172,7 +172,7 @@ class _DoubtfulRecord:
         return self.gap or self.corrupt
 
     def clear(self) -> None:
-        """Drop both reasons, because a later record of this kind is intact."""
+        """Drop both reasons, because a later note of this kind is intact."""
         self.gap = None
         self.corrupt = None
 
@@ -182,8 +182,8 @@ class Doubts:
 
     def __init__(self) -> None:
         self.entries: DoubtfulEntries | None = None
-        self.hard_state = _DoubtfulRecord()
-        self.epoch = _DoubtfulRecord()
+        self.hard_state = _DoubtfulNote()
+        self.epoch = _DoubtfulNote()
 
     # Events that raise doubts
 
@@ -240,7 +240,7 @@ class Doubts:
 
 
 class Replayer:
-    """Applies the records of the segment files to ``log``.
+    """Applies the log records of the segment files to ``log``.
 
     Call ``begin_segment`` for each segment, ``apply_batch`` for each of its batches, and ``finish``
     at the end. A ``cause`` argument is the damage to report if data turns out to be missing.
@@ -337,9 +337,9 @@ class Replayer:
         return log.hard.promised.epoch <= known_number
 
     def _apply_frame(self, frame: Frame, cause: Damage) -> None:
-        """Apply one frame. Its record is None if it is a note that cannot be decoded."""
+        """Apply one frame. Its log record is None if it is a note that cannot be decoded."""
         log = self.log
-        match frame.record:
+        match frame.log_record:
             case Entry() as entry:
                 self._append_entry(entry, frame.header.prev, cause)
                 if not frame.is_whole:
@@ -364,7 +364,7 @@ class Replayer:
             case None if frame.header.kind == KIND_EPOCH:
                 self._doubts.on_corrupt_epoch(cause)
             case None if frame.header.kind == KIND_LEFT:
-                pass  # Losing this record is harmless, because peers announce the epoch again.
+                pass  # Losing this note is harmless, because peers announce the epoch again.
             case None:
                 # Any other undecodable note counts as a lost hard state.
                 self._doubts.on_corrupt_hard_state(cause)
@@ -407,7 +407,7 @@ class Replayer:
         missing = last - log.last
         most_lost_entries = self._gap_bytes // HEADER_BYTES  # Every entry has at least a header.
         if missing > most_lost_entries:
-            # A gap must have held a snapshot record, after which the log skipped to a higher index.
+            # A gap must have held a snapshot note, after which the log skipped to a higher index.
             log.restart_at(last + 1, UNKNOWN_CHECKSUM)
             return
 

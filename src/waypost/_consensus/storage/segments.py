@@ -207,8 +207,8 @@ class Segments:
         self.name = ""
         self._head: SegmentHead  # This is set once there is an active segment.
         self._file: File = _NO_FILE
-        self._non_entry_records = 0
-        """The number of records so far that are not log entries.
+        self._notes = 0
+        """The number of notes so far.
 
         Each batch header stores this count, so that recovery can tell whether one was lost.
         """
@@ -264,7 +264,7 @@ class Segments:
         """Write a batch without syncing it."""
         offset = self.end
         body_bytes = batch.body_bytes
-        non_entry_records = self._non_entry_records + batch.notes
+        notes = self._notes + batch.notes
         frames = batch.frames
         header = encode_batch_header(
             self._head.segment,
@@ -274,7 +274,7 @@ class Segments:
             self.durable_end,
             batch.last,
             frames_crc(frames),
-            non_entry_records,
+            notes,
         )
         # The filler extends the batch to the next sector boundary.
         filler_bytes = -(BATCH_HEADER_BYTES + body_bytes) % SECTOR
@@ -283,7 +283,7 @@ class Segments:
         self._disk.write(self._file, (header, *frames, filler), offset)
         self.end = padded(offset + BATCH_HEADER_BYTES + body_bytes)
         self._recorded_end = self.durable_end
-        self._non_entry_records = non_entry_records
+        self._notes = notes
 
     def sync(self) -> None:
         """Make all batches durable."""
@@ -360,7 +360,7 @@ class Segments:
         self.name = name
         self._head = head
         self._file = file
-        self._non_entry_records = last_batch.notes
+        self._notes = last_batch.notes
         # A file that was cut short has no reserved space. A size of 0 leaves no room for any batch,
         # so the next write rotates to a new segment.
         self._size = head.size if self._has_length(file, head.size) else 0
@@ -408,7 +408,7 @@ class Segments:
         old_file = self._file
         self._file = spare.file
         self._size = spare.size
-        self._non_entry_records = 0
+        self._notes = 0
         self.end = BODY_START
         self.durable_end = BODY_START
 

@@ -165,9 +165,9 @@ class Wal:
         """Continue the log in a new segment that has at least ``room`` free bytes."""
         state = self._state
         position = LogPosition(state.last + 1, state.last_checksum, state.hard, state.snapshot)
-        # Each segment repeats the epoch records, because older segments get deleted.
-        epoch_records = epochs_of(state.epoch, state.pending_epoch, state.last)
-        self._segments.rotate(room, position, epoch_records)
+        # Each segment repeats the epoch notes, because older segments get deleted.
+        epoch_notes = epochs_of(state.epoch, state.pending_epoch, state.last)
+        self._segments.rotate(room, position, epoch_notes)
 
     def record_progress(self, applied: Index = 0) -> None:
         """Append a batch without entries that records the commit index and the synced offset.
@@ -291,12 +291,12 @@ def _copy_newest(
         predecessor = Predecessor(head.previous, head.previous_end)
 
     boot = recovered.boot
-    epoch_records = epochs_of(boot.epoch, pending_epoch=boot.left, last=first - 1)
+    epoch_notes = epochs_of(boot.epoch, pending_epoch=boot.left, last=first - 1)
     segments.begin(
         LogPosition(first, previous_checksum, log.hard, log.snapshot),
         number=recovered.highest_number + 1,
         predecessor=predecessor,
-        batches=[*epoch_records, *batches_of(log, first)],
+        batches=[*epoch_notes, *batches_of(log, first)],
         is_small=is_small,
     )
 

@@ -124,7 +124,7 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return (("sub", self.claims),) if isinstance(self.claims, str) else self.claims
 
     @property
-    def key_source(self) -> tuple[str, ...]:
+    def key_location(self) -> tuple[str, ...]:
         """The fields that select the rule's keys."""
         return self.issuer, self.jwks_file, self.jwks_url, self.ca_file, self.token_file
 
@@ -218,7 +218,7 @@ def may_widen(before: TrustRule, rule: TrustRule) -> bool:
     has_dropped_glob = not set(before.globs).issubset(rule.globs)
     return (
         has_dropped_glob
-        or before.key_source != rule.key_source
+        or before.key_location != rule.key_location
         or before.audience != rule.audience
         or _name_pattern(before) != _name_pattern(rule)
     )
@@ -297,7 +297,7 @@ def validate_trust_rule(rule: TrustRule) -> None:
         if not getattr(rule, field):
             raise Invalid(f"The {field} is empty. Copy it from a JWT's claims.", field=field)
 
-    _validate_key_source(rule)
+    _validate_key_location(rule)
     _validate_claims(rule)
     if rule.grants.admin:
         raise Invalid("A trust rule cannot grant admin. Use 'waypost allow'.", field="admin")
@@ -319,7 +319,7 @@ def validate_trust_rule(rule: TrustRule) -> None:
     grants_for(rule, "name")  # This validates the grants, with an example for the placeholder.
 
 
-def _validate_key_source(rule: TrustRule) -> None:
+def _validate_key_location(rule: TrustRule) -> None:
     """Require that the issuer's public keys come from either a file or a safe URL."""
     if rule.jwks_file and (rule.jwks_url or rule.ca_file or rule.token_file):
         raise Invalid(

@@ -44,7 +44,7 @@ class InboundProxy:
         self, core: ConsumerCore, service: ServiceName, *, expects_enforcement: bool
     ) -> None:
         """Start to request the certificate and the admission for a service."""
-        self._certificates = core.certificate_source(service)
+        self._certificates = core.certificate_keeper(service)
         self.authorizer = Authorizer(
             core, service, self._on_admission, expects_enforcement=expects_enforcement
         )

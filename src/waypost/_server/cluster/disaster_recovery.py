@@ -63,7 +63,7 @@ class Recovery(msgspec.Struct, frozen=True):
 
     survivors: list[Survivor]
     epoch: Epoch
-    source: Inspection
+    retained: Inspection
     """The directory whose log is retained."""
     last: Index
     """The index of the last retained entry."""
@@ -129,7 +129,7 @@ def plan(paths: Sequence[Path]) -> Recovery:
     return Recovery(
         survivors=survivors,
         epoch=epoch,
-        source=best,
+        retained=best,
         last=last,
         known_committed=known_committed,
         is_needed=not has_majority or current.engine == "etcd" or bool(failure),
@@ -179,8 +179,8 @@ def force(recovery: Recovery) -> None:
 
 
 def _retained_state(recovery: Recovery) -> Catalog:
-    directory = recovery.source.directory
-    boot = recovery.source.boot
+    directory = recovery.retained.directory
+    boot = recovery.retained.boot
     intact = {each.index: each.file for each in directory.snapshots if not each.damage}
     disk = ReadOnlyDisk(Path(directory.path))
     return catalog_at(disk, intact.get(boot.snap.index, ""), boot, recovery.last)

@@ -1,15 +1,15 @@
 """The list of a node's current problems, from which all health signals derive.
 
 ``waypost status``, ``doctor``, ``/readyz``, the ``waypost_problems`` metric, the console
-and the log all read this list, so they cannot disagree. To report a new failure, add a source.
+and the log all read this list, so they cannot disagree. To report a new failure, add a ``Finder``.
 
-The list is computed from its sources whenever it is read, so a problem disappears as soon as its
-cause does. A source that raises an exception is itself reported as a problem.
+The list is computed from its finders whenever it is read, so a problem disappears as soon as its
+cause does. A finder that raises an exception is itself reported as a problem.
 
 Only the state machine and its storage may stop a node. Every other unexpected exception ends in
 ``Problems.crashed``.
 
-A node that is cut off may have an empty or outdated catalog, so its sources must not report
+A node that is cut off may have an empty or outdated catalog, so its finders must not report
 problems that they derive from the catalog.
 """
 
@@ -33,12 +33,12 @@ from waypost.model._names import command_argument
 log = logging.getLogger("waypost.server")
 
 _Args = TypeVarTuple("_Args")
-Source = Callable[[], Iterable[NodeProblem]]
+Finder = Callable[[], Iterable[NodeProblem]]
 """A function that returns the current problems of one component. It must be cheap to call."""
 Shows = Callable[[str], bool]
 """A function that returns True if the reader of the problems may see a service."""
-FilteredSource = Callable[[Shows, bool], Iterable[NodeProblem]]
-"""A source that also receives whether the reader may see private problems."""
+FilteredFinder = Callable[[Shows, bool], Iterable[NodeProblem]]
+"""A finder that also receives whether the reader may see private problems."""
 
 LOG_EVERY_NS: Final = 500_000_000
 """How often the list is checked for changes to log.
@@ -105,22 +105,22 @@ def installation_problems() -> list[NodeProblem]:
 class Problems:
     """Collects the problems of a node, and logs when each one begins and ends.
 
-    There are four lists of sources, which differ in who sees their problems:
+    There are four lists of finders, which differ in who sees their problems:
 
-    - Readiness sources are public, and their critical problems make the node unready.
-    - Public sources are shown to every reader.
-    - Private sources are shown only to operators.
-    - Filtered sources decide for themselves, based on the services that the reader may see.
+    - Readiness finders are public, and their critical problems make the node unready.
+    - Public finders are shown to every reader.
+    - Private finders are shown only to operators.
+    - Filtered finders decide for themselves, based on the services that the reader may see.
     """
 
     def __init__(self, now_ns: int) -> None:
-        self._readiness: list[Source] = []
+        self._readiness: list[Finder] = []
         self.crashes: dict[str, NodeProblem] = {}
         """The problem of each component that has raised an unexpected exception, by name."""
         self._crash_log = LogLimit(1, CRASH_LOG_EVERY_S)
-        self._public: list[Source] = [self.crashes.values, installation_problems]
-        self._private: list[Source] = []
-        self._filtered: list[FilteredSource] = []
+        self._public: list[Finder] = [self.crashes.values, installation_problems]
+        self._private: list[Finder] = []
+        self._filtered: list[FilteredFinder] = []
         self.common_cause: Callable[[], CommonCause | None] = lambda: None
 
         self._log_at_ns = now_ns + STARTING_NS
@@ -131,20 +131,20 @@ class Problems:
         """The problems whose beginning has been logged, but not yet their end."""
         self._recent: deque[_LoggedEvent] = deque(maxlen=RECENT_MAX)
 
-    def add(self, source: Source, *, is_private: bool = False) -> None:
-        """Add a source of errors and warnings.
+    def add(self, finder: Finder, *, is_private: bool = False) -> None:
+        """Add a finder of errors and warnings.
 
         Set ``is_private`` if the messages name services or clients, which only operators may see.
         """
-        (self._private if is_private else self._public).append(source)
+        (self._private if is_private else self._public).append(finder)
 
-    def add_filtered(self, source: FilteredSource) -> None:
-        """Add a source that reports only on the services that the reader may see."""
-        self._filtered.append(source)
+    def add_filtered(self, finder: FilteredFinder) -> None:
+        """Add a finder that reports only on the services that the reader may see."""
+        self._filtered.append(finder)
 
-    def add_readiness(self, source: Source) -> None:
-        """Add a source that may also return critical problems, which make the node unready."""
-        self._readiness.append(source)
+    def add_readiness(self, finder: Finder) -> None:
+        """Add a finder that may also return critical problems, which make the node unready."""
+        self._readiness.append(finder)
 
     def add_permanent(self, problem: NodeProblem) -> None:
         """Add a problem that lasts until the node restarts."""
@@ -197,9 +197,9 @@ class Problems:
         """Return the current problems, the most severe first."""
         private = self._private if with_private else ()
         cause = self.common_cause() if with_private else None
-        filtered = [partial(source, shows, with_private) for source in self._filtered]
+        filtered = [partial(finder, shows, with_private) for finder in self._filtered]
         if cause is not None:
-            filtered = [partial(_unexplained, source, shows, cause) for source in self._filtered]
+            filtered = [partial(_unexplained, finder, shows, cause) for finder in self._filtered]
 
         problems = _collect((*self._readiness, *self._public, *filtered, *private))
         if cause is not None:
@@ -212,8 +212,8 @@ class Problems:
         def is_this_service(service: str) -> bool:
             return service == name
 
-        sources = (partial(source, is_this_service, with_private) for source in self._filtered)
-        return sorted(_collect(sources), key=lambda problem: _ORDER[problem.severity])
+        finders = (partial(finder, is_this_service, with_private) for finder in self._filtered)
+        return sorted(_collect(finders), key=lambda problem: _ORDER[problem.severity])
 
     def critical(self) -> NodeProblem | None:
         """Return the first problem that makes the node unready, or None if the node is ready."""
@@ -314,20 +314,20 @@ def _is_from_an_outage(error: Exception) -> bool:
     return isinstance(error, OSError | WaypostError)
 
 
-def _unexplained(source: FilteredSource, shows: Shows, cause: CommonCause) -> Iterable[NodeProblem]:
-    """Yield a source's problems, without the warnings that a common cause explains."""
-    # One problem may summarize several services, so the source must see the two groups apart.
-    yield from source(lambda name: shows(name) and name not in cause.degraded, True)
-    for problem in source(lambda name: shows(name) and name in cause.degraded, True):
+def _unexplained(finder: FilteredFinder, shows: Shows, cause: CommonCause) -> Iterable[NodeProblem]:
+    """Yield a finder's problems, without the warnings that a common cause explains."""
+    # One problem may summarize several services, so the finder must see the two groups apart.
+    yield from finder(lambda name: shows(name) and name not in cause.degraded, True)
+    for problem in finder(lambda name: shows(name) and name in cause.degraded, True):
         if problem.is_failure or problem.kind not in ("ServiceDegraded", "WorkerDegraded"):
             yield problem
 
 
-def _collect(sources: Iterable[Source]) -> list[NodeProblem]:
+def _collect(finders: Iterable[Finder]) -> list[NodeProblem]:
     problems: list[NodeProblem] = []
-    for source in sources:
+    for finder in finders:
         try:
-            problems += source()
+            problems += finder()
         except Exception as error:
             log.debug("A problem source raised an exception.", exc_info=True)
             message = f"The node failed to check its own health ({error!r}). Report this as a bug."

@@ -23,7 +23,7 @@ from waypost._consensus.storage.records import (
     Frame,
     Gap,
     Hole,
-    Record,
+    LogRecord,
     Truncate,
     batch_at,
     body_at,
@@ -47,7 +47,7 @@ ENTRIES = st.builds(
 )
 
 
-def framed(record: Record) -> bytes:
+def framed(record: LogRecord) -> bytes:
     match record:
         case Entry():
             return record.frame
@@ -66,18 +66,18 @@ RECORDS = st.one_of(ENTRIES, HARDS, SNAPS, st.builds(Truncate, U64), st.builds(H
 
 @pytest.mark.slow
 @given(st.lists(RECORDS, max_size=8))
-def test_frames_are_read_back_in_order(records: list[Record]) -> None:
+def test_frames_are_read_back_in_order(records: list[LogRecord]) -> None:
     data = b"".join(map(framed, records))
 
     parts = body_at(data, 0, len(data))
 
     assert all(isinstance(part, Frame) and part.is_sound for part in parts)
-    assert [part.record for part in parts if isinstance(part, Frame)] == records
+    assert [part.log_record for part in parts if isinstance(part, Frame)] == records
 
 
 @pytest.mark.slow
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.data())
-def test_corrupt_header_loses_only_its_frame(records: list[Record], data: st.DataObject) -> None:
+def test_corrupt_header_loses_only_its_frame(records: list[LogRecord], data: st.DataObject) -> None:
     whole = list(map(framed, records))
     victim = data.draw(st.integers(0, len(whole) - 1))
     frame = bytearray(whole[victim])
@@ -87,7 +87,7 @@ def test_corrupt_header_loses_only_its_frame(records: list[Record], data: st.Dat
 
     parts = body_at(body, 0, len(body))
 
-    sound = [part.record for part in parts if isinstance(part, Frame) and part.is_sound]
+    sound = [part.log_record for part in parts if isinstance(part, Frame) and part.is_sound]
     assert sound == records[:victim] + records[victim + 1 :]
 
 
@@ -101,7 +101,9 @@ def test_arbitrary_bytes_raise_no_exception(data: bytes, start: int, end: int) -
 
 @pytest.mark.slow
 @given(RECORDS, st.binary(max_size=60), st.integers(0, 120))
-def test_overwritten_frame_raises_no_exception(record: Record, patch: bytes, offset: int) -> None:
+def test_overwritten_frame_raises_no_exception(
+    record: LogRecord, patch: bytes, offset: int
+) -> None:
     data = bytearray(framed(record))
     data[offset : offset + len(patch)] = patch
 
@@ -115,8 +117,8 @@ def test_corrupt_entry_is_flagged_and_keeps_its_index() -> None:
     (part,) = body_at(bytes(frame), 0, len(frame))
 
     assert isinstance(part, Frame)
-    assert isinstance(part.record, Entry)
-    assert part.record.index == 5
+    assert isinstance(part.log_record, Entry)
+    assert part.log_record.index == 5
     assert not part.is_whole
     assert not part.is_sound
 
@@ -128,7 +130,7 @@ def test_corrupt_hard_state_is_not_decoded() -> None:
     (part,) = body_at(bytes(frame), 0, len(frame))
 
     assert isinstance(part, Frame)
-    assert (part.header.kind, part.record) == (KIND_HARD, None)
+    assert (part.header.kind, part.log_record) == (KIND_HARD, None)
 
 
 def test_record_of_an_unknown_kind_is_not_sound() -> None:

@@ -120,13 +120,13 @@ def _to_go_zero(copy: BackendEntry) -> tuple[str, bytes]:
 
 
 def _from_dynamo(service: str, last_segment: str, value: bytes) -> Instance:
-    """Decode a worker, and keep its record in the metadata for ``_to_dynamo``."""
+    """Decode a worker, and keep its fields in the metadata for ``_to_dynamo``."""
     worker = msgspec.json.decode(value, type=_Worker)
-    record = _decode_object(value)
-    record.pop("waypost", None)
+    fields = _decode_object(value)
+    fields.pop("waypost", None)
     address, _, _ = worker.transport.tcp.removeprefix("tcp://").partition("/")
     host, port = split_address(address)
-    meta = {**worker.waypost, _DYNAMO: record}
+    meta = {**worker.waypost, _DYNAMO: fields}
     return read_instance(service.replace("/", "."), last_segment, host, port, meta)
 
 
@@ -138,11 +138,11 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
         raise Invalid("Dynamo requires a service name of the form NAMESPACE.COMPONENT.ENDPOINT.")
 
     meta = flat_meta(instance) | {ID_KEY: instance.id}
-    record = _new_worker_record(instance, parts)
+    fields = _new_worker_fields(instance, parts)
     # A worker that came from Dynamo keeps its original fields, including its id.
-    record |= _decode_object(meta.pop(_DYNAMO, "{}"))
-    record["waypost"] = meta
-    value = msgspec.json.encode(record)
+    fields |= _decode_object(meta.pop(_DYNAMO, "{}"))
+    fields["waypost"] = meta
+    value = msgspec.json.encode(fields)
 
     # The original fields can hold anything, so decode the value to validate the id for the key.
     worker = msgspec.json.decode(value, type=_Worker)
@@ -150,7 +150,7 @@ def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
     return f"{service}/{worker.instance_id:x}", value
 
 
-def _new_worker_record(instance: Instance, name_parts: list[str]) -> dict[str, Any]:
+def _new_worker_fields(instance: Instance, name_parts: list[str]) -> dict[str, Any]:
     """Return the fields that Dynamo requires, with a numeric id derived from the instance's id."""
     namespace, component, endpoint = name_parts
     worker_id = int(digest(instance.id), 16) >> 1  # A positive number that fits in 63 bits.

@@ -60,7 +60,7 @@ RECEIVE_BYTES: Final = 4 << 20
 The buffer can hold thousands of queries while the event loop is busy.
 """
 Address = tuple[Any, ...]
-Source = list[tuple[int, int, bytes]]
+SourceAddress = list[tuple[int, int, bytes]]
 """Ancillary data that sets a reply's source address, or an empty list to use the bound address."""
 Send = Callable[[bytes], None]
 _Pending = TypeVar("_Pending")
@@ -195,8 +195,8 @@ class Datagrams(Generic[_Pending]):
         """
         read = self._socket.recvfrom
         reply_to = self._reply
-        replies: list[tuple[Source, Address, bytes]] = []
-        source: Source = []
+        replies: list[tuple[SourceAddress, Address, bytes]] = []
+        source: SourceAddress = []
         until_s = perf_counter() + TIME_SLICE_S
         has_more = True
 
@@ -206,7 +206,7 @@ class Datagrams(Generic[_Pending]):
                     data, ancillary, _, sender = self._socket.recvmsg(
                         QUERY_BYTES_MAX, _ANCILLARY_BYTES
                     )
-                    source = _source(ancillary)
+                    source = _source_address(ancillary)
                 else:
                     data, sender = read(QUERY_BYTES_MAX)
             except BlockingIOError:
@@ -237,7 +237,7 @@ class Datagrams(Generic[_Pending]):
             self._send(source, sender, answer)
         return has_more
 
-    def _send(self, source: Source, sender: Address, reply: bytes) -> None:
+    def _send(self, source: SourceAddress, sender: Address, reply: bytes) -> None:
         is_local = sender[0][:4] == _LOCAL
         if not is_local:
             reply = self._allowed(sender, reply)
@@ -275,7 +275,7 @@ def _enlarge_receive_buffer(sock: socket.socket) -> None:
             return
 
 
-def _source(ancillary: list[tuple[int, int, bytes]]) -> Source:
+def _source_address(ancillary: list[tuple[int, int, bytes]]) -> SourceAddress:
     """Build the ancillary data that sends a reply from the query's destination address."""
     for level, kind, value in ancillary:
         if level == socket.IPPROTO_IP and kind == _IP_PKTINFO:

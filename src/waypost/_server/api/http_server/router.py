@@ -59,7 +59,7 @@ class _Matcher(Generic[_Route]):
     """Tries paths with parameters in order, with one regular expression."""
 
     def __init__(self, resources: list[PathRoutes[_Route]], patterns: Mapping[str, str]) -> None:
-        self._source = "|".join(resource.pattern(patterns) for resource in resources)
+        self._pattern = "|".join(resource.pattern(patterns) for resource in resources)
         self.by_last_group: dict[int, tuple[PathRoutes[_Route], list[tuple[str, int]]]] = {}
         """Each path's routes and the group of each parameter, by the last of those groups."""
         last_group = 0
@@ -71,7 +71,7 @@ class _Matcher(Generic[_Route]):
     @cached_property
     def expression(self) -> re.Pattern[str]:
         """The expression, which is compiled on first use to keep the start of a node fast."""
-        return re.compile(self._source, re.DOTALL)
+        return re.compile(self._pattern, re.DOTALL)
 
 
 class Router(Generic[_Route]):

@@ -137,10 +137,10 @@ def _match(rule: TrustRule, payload: dict[str, Any]) -> _Candidate | NearMiss:
     return NearMiss(rule, claims, match.unmet)
 
 
-def _one_per_key_source(claims: dict[str, Any], candidates: list[_Candidate]) -> list[_Candidate]:
-    """Keep one candidate per key source: the first with the JWT's audience, or else the first.
+def _one_per_key_location(claims: dict[str, Any], candidates: list[_Candidate]) -> list[_Candidate]:
+    """Keep one candidate per key location: the first with the JWT's audience, or else the first.
 
-    Rules with one source have the same keys, so the others would only repeat its signature check.
+    Rules with one location have the same keys, so the others would only repeat its signature check.
     """
 
     def lacks_audience(candidate: _Candidate) -> bool:
@@ -148,7 +148,7 @@ def _one_per_key_source(claims: dict[str, Any], candidates: list[_Candidate]) ->
 
     first: dict[tuple[str, ...], _Candidate] = {}
     for candidate in sorted(candidates, key=lacks_audience):
-        first.setdefault(candidate.rule.key_source, candidate)
+        first.setdefault(candidate.rule.key_location, candidate)
     return list(first.values())
 
 
@@ -194,7 +194,7 @@ def _likelihood(login: _Login, refusal: _Refusal) -> tuple[bool, ...]:
 
 
 class TrustedIssuers:
-    """The issuers of a node's trust rules, with one ``Issuer`` for each key source."""
+    """The issuers of a node's trust rules, with one ``Issuer`` for each key location."""
 
     def __init__(self, node: Node) -> None:
         self.on_expired_jwt: list[Callable[[str], None]] = []
@@ -231,7 +231,7 @@ class TrustedIssuers:
             if not candidates:
                 closest = min(misses, key=NearMiss.distance, default=None)
                 raise await self._no_rule(login, closest)
-            return await self._choose(login, _one_per_key_source(login.payload, candidates))
+            return await self._choose(login, _one_per_key_location(login.payload, candidates))
 
     async def _match_rules(
         self, payload: dict[str, Any]
@@ -259,7 +259,7 @@ class TrustedIssuers:
         return f"{accepted.match.name}@{accepted.rule.name}" if accepted else ""
 
     async def _accepted_at_once(self, text: str) -> _Choice | None:
-        """Run the quick check, with at most one signature check for each key source.
+        """Run the quick check, with at most one signature check for each key location.
 
         This check bypasses the queue, because a forger could otherwise delay or block the valid
         logins from its address by filling the queue. Its time counts toward the sender's turn in
@@ -272,10 +272,12 @@ class TrustedIssuers:
         with suppress(Unauthenticated):
             validate_jwt_size(text)
             payload = unverified_claims(text)
-            candidates = _one_per_key_source(payload, await self._candidates_with_audience(payload))
+            candidates = _one_per_key_location(
+                payload, await self._candidates_with_audience(payload)
+            )
 
             for rule, _ in candidates:
-                issuer = self._issuers.get(rule.key_source)
+                issuer = self._issuers.get(rule.key_location)
                 key = issuer.accepting_key(text, rule) if issuer else ""
                 if not key:
                     continue
@@ -337,7 +339,7 @@ class TrustedIssuers:
         return not_admitted(self._node, message)
 
     async def _choose(self, login: _Login, candidates: list[_Candidate]) -> _Choice:
-        """Try all sources of keys at once, and wait only for those that can change the choice."""
+        """Try all key locations at once, and wait only for those that can change the choice."""
         # Only the rules with the JWT's audience can get the login. The others are tried only to
         # explain a refusal.
         eligible = [
@@ -430,10 +432,10 @@ class TrustedIssuers:
         """Return a rule's issuer, creating it if necessary. Await ``_begin_import`` first."""
         from waypost._server.features.access.issuer_keys import Issuer
 
-        key_source = rule.key_source
-        if key_source not in self._issuers:
-            self._issuers[key_source] = Issuer(rule, self._node.clock)
-        return self._issuers[key_source]
+        key_location = rule.key_location
+        if key_location not in self._issuers:
+            self._issuers[key_location] = Issuer(rule, self._node.clock)
+        return self._issuers[key_location]
 
     def _tick(self) -> None:
         """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
@@ -446,7 +448,7 @@ class TrustedIssuers:
         if rules and not self._begin_import().done():
             return
 
-        self._issuers = {rule.key_source: self._issuer_of(rule) for rule in rules}
+        self._issuers = {rule.key_location: self._issuer_of(rule) for rule in rules}
         # Start only one fetch per second, because each takes CPU time to load the CAs.
         if due := [issuer for issuer in self._issuers.values() if issuer.is_due]:
             min(due, key=lambda issuer: issuer.attempted_ns).fetch()
@@ -457,7 +459,7 @@ class TrustedIssuers:
 
         problems: list[NodeProblem] = []
         for rule in self._node.catalog.identities.rules.values():
-            issuer = self._issuers.get(rule.key_source)
+            issuer = self._issuers.get(rule.key_location)
             if issuer is not None and issuer.failure:
                 effect = "use cached keys for now" if issuer.has_keys else "fail"
                 message = (

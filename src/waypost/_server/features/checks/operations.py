@@ -13,7 +13,7 @@ from msgspec import structs
 from waypost._protocol.check_validation import (
     validate_check,
     validate_check_id,
-    validate_check_owner,
+    validate_instance_or_node,
     validate_node,
     validate_node_name,
 )
@@ -162,10 +162,10 @@ def validate_check_command(command: CheckCommand, scripts_on: NodeName = "") -> 
     """
     match command:
         case PutCheck():
-            validate_check_owner(command.service, command.id, command.node)
+            validate_instance_or_node(command.service, command.id, command.node)
             validate_check(command.check, scripts_on)
         case DropCheck() | ReportCheck():
-            validate_check_owner(command.service, command.id, command.node)
+            validate_instance_or_node(command.service, command.id, command.node)
             validate_check_id(command.check_id)
         case PutNode():
             validate_node(command.entry)
