@@ -4,7 +4,7 @@ There are three sets of endpoints, each of which is a part of the one before:
 
 1. The *known* endpoints are those of all registered instances.
 2. The *expected* ones are meant to get calls, whether or not they are healthy.
-3. The usable ones may get calls now. A suspect instance may still work, so it is usable if no
+3. The *eligible* ones may get calls now. A suspect instance may still work, so it is eligible if no
    healthy instance can replace it.
 """
 
@@ -114,7 +114,7 @@ def _should_serve(record: Record) -> bool:
     return record.health not in ("starting", "draining") and record.instance.weight != 0
 
 
-def usable_among(
+def eligible_among(
     known: _Known,
     records: list[Record],
     expected: list[TrackedEndpoint],

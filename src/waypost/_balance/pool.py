@@ -89,7 +89,7 @@ class ServicePool:
         old_version: The one of ``shared_versions`` that was there first, or None if that is empty.
         canary: The new version of the active rollout, or None if there is none.
         is_between_versions: Whether there are ``shared_versions`` or a ``canary``, for hot paths.
-        emptied_ns: The time at which the pool last lost its only usable instance. It is in the
+        emptied_ns: The time at which the pool last lost its only eligible instance. It is in the
             distant past if that has never happened.
         on_ejected: A callback that receives each endpoint when it is ejected.
         pick_now: The function behind ``pick``, for hot paths. Do not store it, because it is
@@ -147,7 +147,7 @@ class ServicePool:
 
     @property
     def has_been_emptied(self) -> bool:
-        """Whether the pool has ever lost its only usable instance."""
+        """Whether the pool has ever lost its only eligible instance."""
         return self.emptied_ns != LONG_AGO
 
     # Changes from the registry
@@ -187,7 +187,7 @@ class ServicePool:
 
         before = set(self.endpoints)
         expected = membership.expected_among(self._known)
-        self.endpoints = membership.usable_among(
+        self.endpoints = membership.eligible_among(
             self._known, records, expected, rule, allows_panic=self._allows_panic
         )
 

@@ -117,7 +117,7 @@ def _ejected_versions(rule: RoutingRule, groups: Mapping[str, Group], now_ns: in
 
 
 class Versions:
-    """The usable versions of a service that has a routing rule, and their current shares.
+    """The eligible versions of a service that has a routing rule, and their current shares.
 
     A version loses its share while this consumer has ejected all of its instances, except during a
     rollout that the consumer trusts (see ``RolloutTrust``).
@@ -214,10 +214,10 @@ class RolloutTrust:
 def _may_be_reserve(record: Record) -> bool:
     """Return True if an instance that may not get first attempts may still get retries.
 
-    Such an instance is always suspect, because a resolvable instance that is not suspect is usable.
+    Such an instance is always suspect, because every pickable instance is eligible.
     """
     # An unconfirmed instance comes from a restored registry, and ranks below all tiers. As a
-    # reserve, it would make its version count as usable.
+    # reserve, it would make its version count as eligible.
     return is_resolvable(record) and not is_unconfirmed(record)
 
 
@@ -266,11 +266,11 @@ def _with_lower_tiers(
 
 
 def _is_limited_to_retries(rule: RoutingRule, version: str) -> bool:
-    """Return True if a group for a version without usable instances would get no first attempts.
+    """Return True if a group for a version without eligible instances would get no first attempts.
 
     First attempts go to the groups that ``shares_among`` gives a share, or else to the common
-    group, which has only usable instances. Under a split, a version with a share is not affected,
-    because its suspect instances are usable if it has no healthy one. If the rule has a canary,
+    group, which has only eligible instances. Under a split, a version with a share is not affected,
+    because its suspect instances are eligible if it has no healthy one. If the rule has a canary,
     however, ``shares_among`` gives a share to every group that is not rejected. It does so whether
     or not this consumer trusts the rollout.
     """
@@ -284,9 +284,9 @@ class Routing:
     them. The instances are narrowed down in this order:
 
     - ``expected``: All instances that are meant to get calls, whether or not they are healthy.
-    - ``usable``: The expected instances that may get calls now. Each version's usable instances
+    - ``eligible``: The expected instances that may get calls now. Each version's eligible instances
       become the ``endpoints`` of its group, and its other suspect instances the ``reserves``.
-    - ``_common.endpoints``: The usable instances of the best tier.
+    - ``_common.endpoints``: The eligible instances of the best tier.
     - ``_preferred``: The part of those that gets first attempts, which leaves out ejected
       instances, for example.
 
@@ -306,11 +306,11 @@ class Routing:
         self._common = self._new_group()
         """All instances of the best tier. Picks use this group only if no version has a share."""
         self.groups: dict[str, Group] = {}
-        """The instances of each usable version, if there is a rule."""
+        """The instances of each eligible version, if there is a rule."""
         self._next_groups: dict[str, Group] = self.groups
         """The groups that ``replace`` has prepared for the next ``publish``."""
         self.versions: Versions | None = None
-        """Chooses each call's version. It is None if no usable version has a share."""
+        """Chooses each call's version. It is None if no eligible version has a share."""
         self._lower_tiers: list[list[Group]] = []
         """The tiers that a retry may use after the best one."""
 
@@ -330,7 +330,7 @@ class Routing:
 
     def replace(
         self,
-        usable: tuple[TrackedEndpoint, ...],
+        eligible: tuple[TrackedEndpoint, ...],
         expected: Sequence[TrackedEndpoint],
         rule: RoutingRule | None,
         *,
@@ -339,7 +339,7 @@ class Routing:
         """Set the instances and the rule, which take effect with the next ``publish``.
 
         Args:
-            usable: The instances that may get calls.
+            eligible: The instances that may get calls.
             expected: The instances that are meant to get calls, including the unhealthy ones.
             rule: The service's routing rule.
             can_report: Whether the rule's rollout learns the outcomes of this pool's calls.
@@ -348,17 +348,17 @@ class Routing:
         self._rule = rule
         self._next_groups = {}
 
-        if rule is not None and usable:
-            self._next_groups = self._group_by_version(set(usable), expected, rule)
+        if rule is not None and eligible:
+            self._next_groups = self._group_by_version(set(eligible), expected, rule)
             best = set(tiers_of(rule, self._next_groups)[0])
-            usable = tuple(endpoint for endpoint in usable if endpoint.instance.version in best)
+            eligible = tuple(endpoint for endpoint in eligible if endpoint.instance.version in best)
             expected = [endpoint for endpoint in expected if endpoint.instance.version in best]
 
-        self._common.endpoints = usable
+        self._common.endpoints = eligible
         self._common.expected = expected
 
     def _group_by_version(
-        self, usable: set[TrackedEndpoint], expected: Sequence[TrackedEndpoint], rule: RoutingRule
+        self, eligible: set[TrackedEndpoint], expected: Sequence[TrackedEndpoint], rule: RoutingRule
     ) -> dict[str, Group]:
         """Return a group for each version that calls can reach. Existing groups are reused."""
         by_version: dict[str, list[TrackedEndpoint]] = {}
@@ -367,9 +367,9 @@ class Routing:
 
         groups: dict[str, Group] = {}
         for version, members in by_version.items():
-            endpoints = tuple(member for member in members if member in usable)
-            unusable = [member for member in members if member not in usable]
-            reserves = tuple(member for member in unusable if _may_be_reserve(member.record))
+            endpoints = tuple(member for member in members if member in eligible)
+            ineligible = [member for member in members if member not in eligible]
+            reserves = tuple(member for member in ineligible if _may_be_reserve(member.record))
 
             # A version that has only reserves needs a group, or retries could not reach it.
             if not endpoints and _is_limited_to_retries(rule, version):
@@ -508,7 +508,7 @@ class Routing:
         return self._preferred
 
     def why_unused(self, endpoint: TrackedEndpoint) -> str:
-        """Return the reason why a usable instance's version receives no calls, or ""."""
+        """Return the reason why an eligible instance's version receives no calls, or ""."""
         rule = self._rule
         versions = self.versions
         version = endpoint.instance.version

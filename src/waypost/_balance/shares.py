@@ -57,16 +57,16 @@ def assign_shares(
     """
     due_ns = _apply_ejections_and_slow_start(candidates, now_ns)
 
-    usable = [endpoint for endpoint in candidates if endpoint.share]
-    starting = [endpoint for endpoint in usable if endpoint.share < 1]
-    if 2 * len(starting) > len(usable):
+    with_share = [endpoint for endpoint in candidates if endpoint.share]
+    starting = [endpoint for endpoint in with_share if endpoint.share < 1]
+    if 2 * len(starting) > len(with_share):
         # Most instances are still in slow start, and the few others could not handle all of the
         # traffic. Give every instance its full share.
-        for endpoint in usable:
+        for endpoint in with_share:
             endpoint.share = 1.0
             endpoint.why = ""
 
-    reductions = overload.reductions([endpoint.overload for endpoint in usable], now_ns)
+    reductions = overload.reductions([endpoint.overload for endpoint in with_share], now_ns)
     for endpoint in candidates:
         endpoint.is_ejected = not endpoint.share
         if factor := reductions.get(endpoint.overload):
@@ -75,7 +75,7 @@ def assign_shares(
             due_ns = min(due_ns, endpoint.overload.until_ns)
 
     if zone:
-        _prefer_zone(usable, reductions, expected, zone, uses_weights=uses_weights)
+        _prefer_zone(with_share, reductions, expected, zone, uses_weights=uses_weights)
     return due_ns
 
 
@@ -119,7 +119,7 @@ def _apply_ejections_and_slow_start(candidates: Sequence[TrackedEndpoint], now_n
 
 
 def _prefer_zone(
-    usable: list[TrackedEndpoint],
+    with_share: list[TrackedEndpoint],
     reductions: Mapping[overload.Overload, float],
     expected: Sequence[TrackedEndpoint],
     zone: str,
@@ -132,7 +132,7 @@ def _prefer_zone(
         return (endpoint.instance.weight or 1.0) if uses_weights else 1.0
 
     capacities = defaultdict[str, float](float)
-    for endpoint in usable:
+    for endpoint in with_share:
         factor = reductions.get(endpoint.overload, 1)
         capacities[endpoint.instance.zone] += weight_of(endpoint) * factor
     here = capacities.pop(zone, 0.0)
@@ -148,7 +148,7 @@ def _prefer_zone(
     # A rounding error must not become a share, because schedules give every share some calls.
     spilled = round(min(1.0, lacking / elsewhere), 9)
 
-    for endpoint in usable:
+    for endpoint in with_share:
         if endpoint.instance.zone != zone:
             endpoint.share *= spilled
             endpoint.why = f"not in zone {zone}"

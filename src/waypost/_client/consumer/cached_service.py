@@ -121,18 +121,20 @@ def outranks_backup(entry: CachedService | None, cluster: str, restored: Iterabl
     The entry is better than an unconfirmed record if all of the following hold:
 
     - The entry comes from before the restore, and so from another cluster id than ``cluster``.
-    - The entry has a usable instance.
-    - The registry has usable instances, but each is unconfirmed and no newer than the entry.
+    - The entry has a resolvable instance.
+    - The registry has resolvable instances, but each is unconfirmed and no newer than the entry.
     """
     if entry is None or entry.cluster == cluster:
         return False
     if not any(map(is_resolvable, entry.records)):
         return False
 
-    usable = [record for record in restored if is_resolvable(record)]
-    if not usable:
+    resolvable = [record for record in restored if is_resolvable(record)]
+    if not resolvable:
         return False
-    return all(is_unconfirmed(record) and record.since_ms <= entry.as_of_ms for record in usable)
+    return all(
+        is_unconfirmed(record) and record.since_ms <= entry.as_of_ms for record in resolvable
+    )
 
 
 def as_of_ms_of(record: Record, current_at_ms: int) -> int:

@@ -1,7 +1,7 @@
 """Decides which instances of a service get calls, and how many. The APIs only encode the result.
 
-The decision about one instance is its *offer*. Here, every instance whose health allows calls
-counts as usable, and those with the best rank get the calls. Ranks are compared in this order:
+The decision about one instance is its *offer*. Among the resolvable instances, which include the
+suspect ones, those with the best rank get the calls. Ranks are compared in this order:
 
 1. Confirmed instances come before those that the registry knows only from a restored backup.
 2. The tier of the instance's version (see ``preference``).
@@ -62,24 +62,24 @@ class _Ranking:
 
     def __init__(self, rule: RoutingRule | None) -> None:
         self._rule = rule
-        self._has_usable = False
+        self._has_resolvable = False
         self._best_rank = _WORST_RANK
         self._best_undrained_tier = REJECTED
-        """The best tier of an instance that is not draining, whether it is usable or not."""
+        """The best tier of an instance that is not draining, whether it is resolvable or not."""
         self._healthy_versions: set[str] = set()
-        """The versions that have a usable instance that is not suspect."""
+        """The versions that have a resolvable instance that is not suspect."""
         self._has_canary_fallback = False
         """Whether a canary runs, and one of ``_healthy_versions`` is an accepted version."""
 
-    def add(self, version: str, contact: int, *, is_usable: bool, is_drained: bool) -> None:
+    def add(self, version: str, contact: int, *, is_resolvable: bool, is_drained: bool) -> None:
         rule = self._rule
         tier = tier_of(rule, version)
         if not is_drained:
             self._best_undrained_tier = min(self._best_undrained_tier, tier)
-        if not is_usable:
+        if not is_resolvable:
             return
 
-        self._has_usable = True
+        self._has_resolvable = True
         rank = _Rank(
             is_unconfirmed=contact == UNCONFIRMED, tier=tier, is_suspect=contact != HEALTHY
         )
@@ -91,7 +91,7 @@ class _Ranking:
                 self._has_canary_fallback = True
 
     def serves(self, version: str, contact: int) -> bool:
-        """Return True if the usable instances with this version and contact get calls."""
+        """Return True if the resolvable instances with this version and contact get calls."""
         tier = tier_of(self._rule, version)
         is_suspect = contact != HEALTHY
 
@@ -107,9 +107,9 @@ class _Ranking:
     def is_in_use(self, version: str) -> bool:
         """Return True if a version's tier is at least as good as the tier that gets the calls.
 
-        Without a usable instance, the best tier that is not entirely draining takes that place.
+        Without a resolvable instance, the best tier that is not entirely draining takes that place.
         """
-        tier_in_use = self._best_rank.tier if self._has_usable else self._best_undrained_tier
+        tier_in_use = self._best_rank.tier if self._has_resolvable else self._best_undrained_tier
         return tier_of(self._rule, version) <= tier_in_use
 
 
@@ -206,8 +206,8 @@ class Offers(dict[Candidate, Offer]):
 
     def __init__(self, rule: RoutingRule | None, records: Iterable[Record] = ()) -> None:
         self._rule = rule
-        self._usable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
-        """The weights of the usable instances, by version and contact."""
+        self._resolvable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
+        """The weights of the resolvable instances, by version and contact."""
         self._ranking = _Ranking(rule)
         if records:
             self.add(map(candidate_of, records))
@@ -218,11 +218,11 @@ class Offers(dict[Candidate, Offer]):
             self._ranking.add(
                 candidate.version,
                 candidate.contact,
-                is_usable=candidate.is_resolvable,
+                is_resolvable=candidate.is_resolvable,
                 is_drained=candidate.is_drained,
             )
             if candidate.is_resolvable:
-                weights = self._usable[candidate.version, candidate.contact]
+                weights = self._resolvable[candidate.version, candidate.contact]
                 weights.count += count
                 weights.total += count * candidate.weight
                 weights.heaviest = max(weights.heaviest, candidate.weight)
@@ -309,7 +309,7 @@ class Offers(dict[Candidate, Offer]):
         # The serving instances of one version all have the same contact.
         return {
             version: weights
-            for (version, contact), weights in self._usable.items()
+            for (version, contact), weights in self._resolvable.items()
             if self._ranking.serves(version, contact)
         }
 

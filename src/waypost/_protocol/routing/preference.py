@@ -1,6 +1,6 @@
 """The tiers and the shares that a routing rule gives to the versions of a service.
 
-Calls go to the lowest tier that has a usable instance. ``offers`` combines the tiers with the
+Calls go to the lowest tier that has a resolvable instance. ``offers`` combines the tiers with the
 health of the instances, and the balancer uses them for retries.
 """
 
@@ -52,7 +52,7 @@ def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, f
 
     Args:
         rule: The service's rule.
-        instances: The number of usable instances of each version that has any.
+        instances: The number of resolvable instances of each version that has any.
 
     Returns:
         The fractions by version. If the result is empty, the versions in the best tier get calls in

@@ -179,8 +179,8 @@ def note_version(catalog: Catalog, instance: Instance) -> None:
 def review_canaries(catalog: Catalog) -> None:
     """Judge the automatic canaries that the current log entry has made healthy for the first time.
 
-    Such a canary is accepted at once if no other version has a usable instance. Call this after
-    ``review_timeouts``, which decides whether the instances with timed-out checks are still usable.
+    Such a canary is accepted at once if no other version has a resolvable instance. Call this after
+    ``review_timeouts``, which decides whether instances with timed-out checks stay resolvable.
     """
     rules = catalog.routing_rules
     canaries: dict[ServiceName, str] = {}  # The canary version of each service to examine.
@@ -193,8 +193,8 @@ def review_canaries(catalog: Catalog) -> None:
         return
 
     for service, version in _healthy_canaries(catalog, canaries).items():
-        usable = filter(is_resolvable, catalog.records(service))
-        is_alone = all(record.instance.version == version for record in usable)
+        resolvable = filter(is_resolvable, catalog.records(service))
+        is_alone = all(record.instance.version == version for record in resolvable)
         rule = rollouts.after_first_health(rules[service], catalog.now_ms, is_alone=is_alone)
         _store(catalog, service, rule, _REGISTRY)
 

@@ -107,7 +107,7 @@ class Lookups:
         self._always = always
         self._cache: dict[ServiceName, Lookup] = {}
         self._served: set[ServiceName] = set()
-        """The names that have resolved to a usable instance while a site was awaited.
+        """The names that have had a resolvable instance while a site was awaited.
 
         Clients have cached those instances, and an error would hide their removal. These names
         therefore do not fail because of an awaited site.
@@ -121,7 +121,7 @@ class Lookups:
             if lookup.instances:  # Don't cache unknown names, because their number is unbounded.
                 self._cache[name] = lookup
                 should_record = self._awaits_site() and len(self._served) < _SERVED_MAX
-                if should_record and _has_usable_instance(lookup):
+                if should_record and _has_resolvable_instance(lookup):
                     self._served.add(name)
         return lookup
 
@@ -150,7 +150,7 @@ class Lookups:
             lacks_copy = not all(site.is_copied for site in down)
         else:
             lacks_copy = self._awaits_site() and name not in self._served
-        return down if lacks_copy and not _has_usable_instance(lookup) else []
+        return down if lacks_copy and not _has_resolvable_instance(lookup) else []
 
     def _awaits_site(self) -> bool:
         return any(site.is_awaited for site in self.sites.values())
@@ -236,18 +236,18 @@ class Lookups:
         )
 
 
-def _has_usable_instance(lookup: Lookup) -> bool:
+def _has_resolvable_instance(lookup: Lookup) -> bool:
     if not lookup.instances:
         return False
     return any(map(is_resolvable, lookup.instances.values()))
 
 
 def _has_fresh_instance(lookup: Lookup) -> bool:
-    """Return True if a lookup has a usable instance that is not from a disconnected site."""
+    """Return True if a lookup has a resolvable instance that is not from a disconnected site."""
     if not lookup.instances:
         return False
-    usable = filter(is_resolvable, lookup.instances.values())
-    return any(AS_OF_KEY not in record.instance.meta for record in usable)
+    resolvable = filter(is_resolvable, lookup.instances.values())
+    return any(AS_OF_KEY not in record.instance.meta for record in resolvable)
 
 
 def _has_newer_data(client_ages_ms: Mapping[str, int], sites: list[Site]) -> bool:
@@ -406,7 +406,7 @@ def is_same_split(a: RoutingRule | None, b: RoutingRule | None) -> bool:
 
 
 def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]]) -> Weights:
-    """Return the weights with which the usable instances of each site follow that site's rule."""
+    """Return the weights with which each site's resolvable instances follow that site's rule."""
     exact: dict[tuple[str, InstanceId], float] = {}
     for records, rule in sites:
         offers = Offers(rule, records)

@@ -43,7 +43,7 @@ class _Member(NamedTuple):
     version: str
     zone: str
     incarnation: int
-    is_usable: bool
+    is_resolvable: bool
     is_suspect: bool
     is_critical: bool
 
@@ -59,35 +59,35 @@ class Fleet:
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.members: dict[InstanceId, _Member] = {}
         self.running = Counter[str]()
-        """The number of usable instances of each version that runs."""
+        """The number of resolvable instances of each version that runs."""
         self.healthy = Counter[str]()
         """The number of those instances that are not suspect."""
         self._arrivals: dict[str, int] = {}
         """The lowest incarnation of each running version."""
         self._candidates = Counter[Candidate]()
-        """The number of usable instances of each kind, from which ``Offers`` computes shares."""
+        """The number of resolvable instances by kind, from which ``Offers`` computes shares."""
         self._zones = defaultdict[str, set[str]](set)
-        """The zones of each version's usable instances."""
+        """The zones of each version's resolvable instances."""
         self.add(records)
 
     def add(self, records: Iterable[Record]) -> None:
         for record in records:
             instance = record.instance
-            is_usable = is_resolvable(record)
+            resolves = is_resolvable(record)
             version = instance.version
             zone = instance.zone
             is_critical = record.health == "critical"
             self.members[instance.id] = _Member(
-                version, zone, instance.incarnation, is_usable, record.suspect, is_critical
+                version, zone, instance.incarnation, resolves, record.suspect, is_critical
             )
 
             if record.health != "draining":
                 # Adding 0 still creates the key, so ``version in running`` is then true.
-                self.running[version] += 1 if is_usable else 0
-                self.healthy[version] += 1 if is_usable and not record.suspect else 0
+                self.running[version] += 1 if resolves else 0
+                self.healthy[version] += 1 if resolves and not record.suspect else 0
                 first = self._arrivals.get(version, instance.incarnation)
                 self._arrivals[version] = min(first, instance.incarnation)
-            if is_usable:
+            if resolves:
                 self._candidates[candidate_of(record)] += 1
                 self._zones[version].add(zone)
 
@@ -165,7 +165,7 @@ class Restarts:
         return {
             _Process(primary_id(name), member.incarnation)
             for name, member in fleet.members.items()
-            if self._includes(member.version) and member.is_usable and not member.is_suspect
+            if self._includes(member.version) and member.is_resolvable and not member.is_suspect
         }
 
     def _ignore_crashed(self, healthy: set[_Process]) -> None:

@@ -278,16 +278,16 @@ class Progress:
     def _count_health(self, elapsed_ms: int) -> None:
         """Count some time as healthy or as unhealthy.
 
-        It counts as neither if the canary's usable instances are all suspect. The registry has
+        It counts as neither if the canary's resolvable instances are all suspect. The registry has
         then lost contact with them, but they may still work.
         """
-        usable_instances = self.fleet.running[self.rollout.version]
+        resolvable_instances = self.fleet.running[self.rollout.version]
         if self.is_healthy:
             self.healthy_ms += elapsed_ms
             self.step_ms += elapsed_ms
             self.unhealthy_ms = 0
             self.restarts.count_when_healthy = self.restarts.new.count
-        elif not usable_instances:
+        elif not resolvable_instances:
             self.unhealthy_ms += elapsed_ms
 
     @property
