@@ -275,7 +275,6 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     """The node that wrote the file, or 0 for a backup."""
     snap: SnapshotMeta
     epoch: Epoch | None
-    bytes: int
     sha256: str
     """The SHA-256 digest of the concatenated chunks."""
 
@@ -283,14 +282,12 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
 def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:
     """Verify a snapshot file and return its metadata. Raise ``CorruptData`` if it is damaged."""
     digest = hashlib.sha256()
-    size = 0
     try:
         file = disk.open(name)
         try:
             head = _read_any_header(disk, file, name)
             for chunk in _read_chunks(disk, file, name, head.end):
                 digest.update(chunk)
-                size += len(chunk)
         finally:
             disk.close(file)
     except OSError as error:
@@ -300,7 +297,6 @@ def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:
         node=head.node,
         snap=head.snap,
         epoch=head.epoch,
-        bytes=size,
         sha256=digest.hexdigest(),
     )
 

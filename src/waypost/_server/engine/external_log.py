@@ -21,11 +21,6 @@ class ExternalLog(Protocol):
         ...
 
     @property
-    def is_writable(self) -> bool:
-        """True if the log accepts appends."""
-        ...
-
-    @property
     def is_busy(self) -> bool:
         """True while an append is in flight."""
         ...

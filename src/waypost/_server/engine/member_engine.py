@@ -117,15 +117,8 @@ class MemberEngine:
             return self._status_of(status, external)
 
         # Cache the status, because many requests read it.
-        health = self._health
-        inputs = (
-            status.epoch,
-            status.leader,
-            status.role,
-            status.released,
-            health.is_writable,
-            health.failure,
-        )
+        is_writable = self._health.is_writable
+        inputs = (status.epoch, status.leader, status.role, status.released, is_writable)
         if self._status_cache is not None:
             cached_inputs, cached_status = self._status_cache
             if cached_inputs == inputs:
@@ -136,7 +129,6 @@ class MemberEngine:
         return new_status
 
     def _status_of(self, status: MemberStatus, external: ExternalLog | None) -> EngineStatus:
-        health = self._health
         epoch = status.epoch
         known_nodes = {**epoch.sources, **epoch.members, self._me: Peer(self._name, "")}
         leader = known_nodes.get(status.leader) if external is None else None
@@ -145,18 +137,16 @@ class MemberEngine:
         addresses = {peer.name: peer.address for peer in members.values()}
         member_names = tuple(sorted(addresses))
 
-        is_writable = health.is_writable and (external is None or external.is_writable)
         return EngineStatus(
             engine=epoch.engine,
             role=status.role if external is None else _ROLE_WITHOUT_LEADER,
             leader=leader.name if leader else "",
             epoch=epoch.number,
             durable=self._storage is not None or external is not None,
-            writable=is_writable and health.failure is None,
             members=member_names,
             addresses=tuple(addresses[member] for member in member_names if addresses[member]),
             released=status.released,
-            is_disk_full=not health.is_writable,
+            is_disk_full=not self._health.is_writable,
             running=frozenset() if external is None else external.running,
         )
 

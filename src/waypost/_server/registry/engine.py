@@ -28,7 +28,6 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
     leader: str
     epoch: int
     durable: bool
-    writable: bool
     members: tuple[str, ...]
     addresses: tuple[str, ...] = ()
     """The members' native-protocol addresses, or an empty tuple if the node has no peers."""

@@ -116,7 +116,6 @@ OMITTED: dict[str, Callable[[ReadView], object]] = {
     "nodes.entries": lambda v: v.catalog.nodes.entries,
     "nodes.names": lambda v: v.catalog.nodes.names(),
     "nodes.spellings": lambda v: v.catalog.nodes.spellings(SECRET),
-    "nodes.on": lambda v: v.catalog.nodes.on(SECRET),
     "nodes.has_any": lambda v: v.catalog.nodes.has_any(SECRET) and SECRET,
     "nodes.each_on": lambda v: v.catalog.nodes.each_on(SECRET),
     "nodes.with_id": lambda v: v.catalog.nodes.with_id(SECRET, "i"),

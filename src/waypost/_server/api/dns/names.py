@@ -161,11 +161,6 @@ class Names:
         ]
         self._datacenter = datacenter.lower().encode()
 
-    @property
-    def ends(self) -> tuple[bytes, ...]:
-        """The registry's domains in wire format, for suffix matching."""
-        return tuple(map(write_name, self._domains))
-
     def count_domain_labels(self, labels: Labels) -> int:
         """Return the number of labels in the registry domain that the name belongs to.
 

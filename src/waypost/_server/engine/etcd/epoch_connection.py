@@ -262,10 +262,6 @@ class EtcdEpoch:
     # ExternalLog interface, called by the engine
 
     @property
-    def is_writable(self) -> bool:
-        return self.etcd_log.is_writable
-
-    @property
     def is_busy(self) -> bool:
         return self.etcd_log.is_busy
 

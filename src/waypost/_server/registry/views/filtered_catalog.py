@@ -93,9 +93,6 @@ class FilteredNodes:
     def rank(self, name: NodeName, service: ServiceName) -> int:
         return self._whole.rank(name, service)
 
-    def on(self, name: NodeName) -> list[InstanceKey]:
-        return sorted(self.each_on(name))
-
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
         for key in self._whole.each_on(name):
             service, _ = key

@@ -59,7 +59,7 @@ async def test_node_can_be_added_checked_and_dropped(server: LocalServer) -> Non
     assert registry.unfiltered.record("orders", "o-1").health == "warning"
     await server.features.checks.report("", "", "disk", "critical", "full", node="m-1")
     assert [state.output for state in registry.unfiltered.catalog.checks.of_node("m-1")] == ["full"]
-    assert registry.unfiltered.catalog.nodes.on("m-1") == [("orders", "o-1")]
+    assert list(registry.unfiltered.catalog.nodes.each_on("m-1")) == [("orders", "o-1")]
 
     await server.features.checks.drop_node("m-1")
     assert (
