@@ -102,13 +102,15 @@ def test_search_finds_a_guide(url: str, word: str, page: str) -> None:
         expect(browser.locator(f"a[href*='{page}.html?h=']").first).to_be_visible()
 
 
-def test_first_screen_shows_installation_and_code(url: str) -> None:
+def test_first_screen_shows_installation_and_entrances(url: str) -> None:
     with chromium() as browser:
         browser.set_viewport_size({"width": 1280, "height": 720})
         browser.goto(url)
 
-        for text in ("pip install", "FastAPI()"):
+        for text in ("pip install", "waypost demo"):
             expect(browser.locator("code", has_text=text).first).to_be_in_viewport()
+        for text in ("Use the registry", "Run an application", "Come from another registry"):
+            expect(browser.locator("article a", has_text=text)).to_be_in_viewport()
 
 
 @pytest.mark.parametrize("page", ["tutorials/quickstart", "how-to/cluster", "integrations/http"])
