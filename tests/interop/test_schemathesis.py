@@ -74,6 +74,12 @@ def map_body(context: schemathesis.HookContext, body: object) -> object:
             return body
 
 
+@SCHEMA.hook
+def filter_query(_context: schemathesis.HookContext, query: dict[str, Any] | None) -> bool:
+    """Leave out one key of all namespaces, because a schema cannot relate two parameters."""
+    return not (query and query.get("key") and query.get("namespace") == "*")
+
+
 @pytest.fixture(scope="module")
 def base_url() -> Iterator[str]:
     """Run the server in its own thread, because Schemathesis makes blocking requests."""

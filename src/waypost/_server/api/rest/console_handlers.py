@@ -70,7 +70,7 @@ def _searched_namespace(call: Call) -> str:
     namespace = call.query.one("namespace")
     if namespace in ("", "*"):
         return ""
-    return namespace if namespace == "/" else validate_namespace(namespace)
+    return namespace if namespace == "/" else validate_namespace(namespace.removeprefix("/"))
 
 
 class PastInstances(msgspec.Struct, frozen=True):

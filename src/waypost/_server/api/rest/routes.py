@@ -78,6 +78,7 @@ _KEY_NAMESPACE: Final = Parameter(
     {"type": "string", "pattern": NAMESPACE_PATTERN},
 )
 _SERVICE_OR_EMPTY: Final = {"anyOf": [SERVICE_SCHEMA, {"const": ""}]}
+_NAMESPACE_OR_ALL: Final = {"anyOf": [_KEY_NAMESPACE.schema, {"const": "*"}]}
 _IN_NAMESPACE: Final = Parameter(
     "namespace", "Only include the services of this namespace, or with `/` those that have none."
 )
@@ -177,6 +178,7 @@ _CONSOLE_OPERATIONS: Final = (
         Parameter(
             "namespace",
             "Only search this namespace, or with `/` the names without one. `*` searches all.",
+            _NAMESPACE_OR_ALL,
         ),
         Parameter(
             "limit",
@@ -324,7 +326,7 @@ _CONSOLE_OPERATIONS: Final = (
             "namespace",
             "The namespace of the keys, `/` for none or `*` for all. The default is that of the "
             "token.",
-            {"anyOf": [_KEY_NAMESPACE.schema, {"const": "*"}]},
+            _NAMESPACE_OR_ALL,
         ),
         _LIMIT,
     ),
