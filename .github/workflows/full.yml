@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 180
     container:
-      image: python:3.11-bookworm  # Debian, as root. The script installs the newest CPython itself.
+      image: python:3.15  # Debian, as root. The script installs the oldest supported CPython itself.
       options: --privileged --init  # Some tests create network namespaces, or leave orphans to PID 1.
     steps:
       - uses: actions/checkout@v4
