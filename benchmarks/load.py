@@ -158,7 +158,8 @@ def _built(*, has_tls: bool) -> "tempfile.TemporaryDirectory[str]":
     folder = tempfile.TemporaryDirectory()
     source = Path(__file__).with_suffix(".c")
     tls = ("-DTLS", "-lssl") if has_tls else ()
-    subprocess.run(["cc", "-O2", "-o", f"{folder.name}/load", source, *tls], check=True)
+    compiler = "cc", "-std=gnu23", "-O2"
+    subprocess.run([*compiler, "-o", f"{folder.name}/load", source, *tls], check=True)
     return folder
 
 

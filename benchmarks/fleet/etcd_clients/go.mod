@@ -1,5 +1,5 @@
 module clients
 
-go 1.24
+go 1.27
 
-require go.etcd.io/etcd/client/v3 v3.7.4
+require go.etcd.io/etcd/client/v3 v3.7.5

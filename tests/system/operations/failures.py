@@ -62,7 +62,7 @@ class Lab:
         self._access = ""
         self._http = self.cleanup.enter_context(httpx2.Client(verify=False, timeout=30))
         library, source = folder / "disk.so", Path(__file__).with_name("bad_disk.c")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        subprocess.run(["cc", "-std=gnu23", "-shared", "-fPIC", "-o", library, source], check=True)
         self.environment: Callable[[str], tuple[str, ...]] = lambda _: (
             f"LD_PRELOAD={library}",
             f"BAD_DISK={folder}",

@@ -46,7 +46,7 @@ class SlowMachines(Machines):
         self._spawn("sh", "-c", "while :; do :; done")
         library, self.secret = directory / "disk.so", directory / "secret"
         source = ROOT / "tests/system/operations/bad_disk.c"
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        subprocess.run(["cc", "-std=gnu23", "-shared", "-fPIC", "-o", library, source], check=True)
         self.secret.write_text(self.cli.run("cluster", "secret").out)
         members = ",".join(f"{name}={name}.slow.test:{PORT}" for name in self.hosts)
         self.nodes: dict[str, NodeProcess] = {}
