@@ -135,7 +135,7 @@ check-with-the-others:
 	$(BIN)/mypy
 
 check-console:  ## Lint the console's JavaScript (needs npm)
-	npx --yes --ignore-scripts @biomejs/biome@2.6.9 lint --error-on-warnings src/waypost/_server/api/rest/console
+	npx --yes --ignore-scripts @biomejs/biome@2.6.13 lint --error-on-warnings src/waypost/_server/api/rest/console
 
 bench: $(STAMP)  ## Run the benchmarks, compared with etcd if it is installed (ONLY=NAME)
 	$(BIN)/python -m benchmarks $(ONLY)

@@ -28,7 +28,7 @@ VIEWS = (
     "access",
     "search?text=orders",
 )
-AXE = "axe-core@4.10.3"
+AXE = "axe-core@4.14.2"
 expect.set_options(timeout=TIMEOUT_S * 1000)
 
 

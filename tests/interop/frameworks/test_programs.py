@@ -22,7 +22,7 @@ from tests.support.waiting import TIMEOUT_S, poll_until
 # The first run downloads and compiles the programs.
 pytestmark = [pytest.mark.timeout(900), pytest.mark.needs("consul")]
 HERE = Path(__file__).parent
-GO_KIT = "github.com/go-kit/kit@v0.13.0", "github.com/hashicorp/consul/api@v1.34.5"
+GO_KIT = "github.com/go-kit/kit@v0.13.0", "github.com/hashicorp/consul/api@v1.35.0"
 STORE_PASSWORD = "changeit"
 SPRING_TIMEOUT_S = 35 + TIMEOUT_S
 """Spring caches a lookup for 35 s by default."""

@@ -13,7 +13,7 @@ from tests.support.ports import free_ports
 from tests.support.waiting import poll_until
 
 HERE = Path(__file__).parent
-PY_CONSUL = "py-consul==1.8.0"
+PY_CONSUL = "py-consul==1.9.0"
 PYTHON_CONSUL2 = "python-consul2==0.1.5"
 PATRONI = "patroni[psycopg2-binary]==4.1.5"
 NPM_CONSUL = "consul@2.0.1"

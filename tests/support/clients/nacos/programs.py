@@ -25,7 +25,7 @@ from tests.support.waiting import poll_until
 HERE = Path(__file__).parent
 PYTHON = "nacos-sdk-python==3.2.0"
 JS = "nacos@2.6.3"
-GO = "github.com/nacos-group/nacos-sdk-go/v2@v2.3.2"
+GO = "github.com/nacos-group/nacos-sdk-go/v2@v2.3.6"
 
 
 class Client(Program):
