@@ -19,7 +19,7 @@ from waypost._client.consumer.service import LiveService
 from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost.errors import NoInstance
 from waypost.integrations.httpx._call import classify_httpx_error, timeouts_of_attempt
-from waypost.integrations.httpx._connections import with_spares
+from waypost.integrations.httpx._connections import resolving_first, with_spares
 from waypost.integrations.httpx._deferred_context import DeferredContext
 from waypost.integrations.httpx._internals import wrap_network_backend
 from waypost.simple._registry import ServiceRegistry
@@ -119,13 +119,24 @@ class HttpClients:
                 context = DeferredContext(cache(httpx2.create_ssl_context))
                 make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
                 hooks = {"request": [_clear_tls_name_of_redirect]}
+                make_direct = partial(make, trust_env=False, event_hooks=hooks)
                 no_reuse = httpx2.Limits(max_keepalive_connections=0)
                 self._clients = _Clients(
-                    keep_alive=make(trust_env=False, event_hooks=hooks),
-                    no_keep_alive=make(trust_env=False, event_hooks=hooks, limits=no_reuse),
+                    keep_alive=make_direct(transport=_plain_transport(context)),
+                    no_keep_alive=make_direct(transport=_plain_transport(context, limits=no_reuse)),
                     other_hosts=make(limits=no_reuse),
                 )
             return self._clients
+
+
+def _plain_transport(context: DeferredContext, **options: Any) -> "httpx2.BaseTransport":
+    """Create a transport for the providers without mutual TLS."""
+    import httpx2
+
+    transport = httpx2.HTTPTransport(verify=context, trust_env=False, **options)
+    consequence = "a slow name lookup counts as a connect timeout"
+    wrap_network_backend(httpx2, transport, resolving_first, consequence)
+    return transport
 
 
 def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> "httpx2.BaseTransport":

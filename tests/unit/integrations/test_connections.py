@@ -90,10 +90,8 @@ async def test_upload_is_retried_after_connect_timeout(
                 assert (await call("POST", URL, bytes(100_000))).status == 200
 
 
-@EVERY_CALLER
-async def test_slow_name_lookup_is_not_a_connect_timeout(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+def slow_name_server(monkeypatch: pytest.MonkeyPatch) -> None:
     look_up = socket.getaddrinfo
 
     def look_up_slowly(host: Any, *arguments: Any, **options: Any) -> Any:
@@ -103,6 +101,11 @@ async def test_slow_name_lookup_is_not_a_connect_timeout(
 
     monkeypatch.setattr("waypost._calls.call.CONNECT_S", 0.5)
     monkeypatch.setattr(socket, "getaddrinfo", look_up_slowly)
+
+
+@EVERY_CALLER
+@pytest.mark.usefixtures("slow_name_server")
+async def test_slow_name_lookup_is_not_a_connect_timeout(name: str) -> None:
     async with replicas() as servers:
         addresses = ",".join(f"localhost:{port}" for port in servers.ports)
         async with caller(name, waypost.Balancer(f"static:orders={addresses}")) as call:
@@ -110,6 +113,22 @@ async def test_slow_name_lookup_is_not_a_connect_timeout(
                 await call("POST", URL, b"body")
 
     assert len(reports[0].attempts) == 1
+
+
+@pytest.mark.usefixtures("slow_name_server")
+async def test_slow_name_lookup_is_not_a_connect_timeout_of_call_service() -> None:
+    def count_attempts(addresses: str) -> int:
+        with (
+            waypost.ServiceRegistry(f"static:orders={addresses}") as registry,
+            waypost.ServiceConsumer("orders", registry) as consumer,
+            waypost.explain() as reports,
+        ):
+            consumer.call_service(consumer.get_service_url(), "POST", content=b"body")
+        return len(reports[0].attempts)
+
+    async with replicas() as servers:
+        addresses = ",".join(f"localhost:{port}" for port in servers.ports)
+        assert await asyncio.to_thread(count_attempts, addresses) == 1
 
 
 async def test_grpc_leaves_an_unreachable_instance(unreachable_port: int) -> None:

@@ -47,7 +47,7 @@ httpx would have noticed that the connection was closed, and would not have reus
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
 """The time limit for the current attempt's name lookup, or None for no limit.
 
-``AsyncHttpxCall.send`` sets it for ``_ResolvingBackend``, which httpcore calls without the request.
+``AsyncHttpxCall.send`` sets it for ``_AsyncResolvingBackend``, which does not get the request.
 """
 _WITHOUT_BACKEND: Final = (
     "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
@@ -181,9 +181,11 @@ class InstanceTransport:
 
         def wrap(backend: Any, httpcore: Any) -> _RedirectedBackend:
             if is_async and self.needs_lookup:
-                backend = _ResolvingBackend(backend, httpcore)
-            if destination.mutual_tls:
+                backend = _AsyncResolvingBackend(backend, httpcore)
+            elif destination.mutual_tls:
                 backend = with_spares(destination.mutual_tls, backend, httpcore)
+            elif self.needs_lookup:
+                backend = resolving_first(backend, httpcore)
             return _RedirectedBackend(backend, host, port)
 
         is_wrapped = wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND)
@@ -253,7 +255,7 @@ def with_spares(context: MutualTls, backend: Any, httpcore: Any) -> Any:
     An async backend is returned as it is. So is a custom one, which must see every connection.
     """
     if type(backend) is httpcore.SyncBackend and can_make_streams(httpcore):
-        return _MutualTlsBackend(context, backend, httpcore)
+        return _MutualTlsBackend(context, _ResolvingBackend(backend, httpcore), httpcore)
     return backend
 
 
@@ -284,12 +286,44 @@ class _MutualTlsBackend:
         return stream_of(self._httpcore, sock)
 
 
-class _ResolvingBackend:
-    """A network backend that starts the connect timeout after the name lookup.
+def resolving_first(backend: Any, httpcore: Any) -> Any:
+    """Wrap httpcore's own blocking backend in a ``_ResolvingBackend``, but no custom one."""
+    is_default = type(backend) is httpcore.SyncBackend
+    return _ResolvingBackend(backend, httpcore) if is_default else backend
 
-    The blocking backend behaves like this already. The async backend includes the lookup, so a slow
-    name server would make every instance look unreachable.
+
+class _ResolvingBackend:
+    """A blocking network backend that starts the connect timeout after the name lookup.
+
+    The async backends include the lookup in that timeout, and so does the blocking one from httpx2
+    2.19. A slow name server would then make every instance look unreachable.
     """
+
+    def __init__(self, backend: Any, httpcore: Any) -> None:
+        self._httpcore = httpcore
+        self._backend = backend
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+    def connect_tcp(self, host: str, port: int, **options: Any) -> Any:
+        if is_ip_address(host):
+            return self._backend.connect_tcp(host, port, **options)
+
+        try:
+            results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        except OSError as error:
+            raise self._httpcore.ConnectError(error) from error
+
+        *others, last = _addresses_in(results)
+        for address in others:
+            with suppress(self._httpcore.ConnectError, self._httpcore.ConnectTimeout):
+                return self._backend.connect_tcp(address, port, **_with_short_timeout(options))
+        return self._backend.connect_tcp(last, port, **options)
+
+
+class _AsyncResolvingBackend:
+    """The async counterpart of ``_ResolvingBackend``, which can also limit the lookup's time."""
 
     def __init__(self, backend: Any, httpcore: Any) -> None:
         self._httpcore = httpcore
@@ -311,13 +345,19 @@ class _ResolvingBackend:
         except OSError as error:
             raise self._httpcore.ConnectError(error) from error
 
-        addresses = [socket_address[0] for *_, socket_address in results]
-        *others, last = dict.fromkeys(addresses)  # Remove duplicates, and keep the order.
-
-        # The addresses are tried in turn. All but the last get a short timeout, so that an
-        # unreachable address does not use up the caller's whole timeout.
-        short_options = options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}
+        *others, last = _addresses_in(results)
+        short_options = _with_short_timeout(options)
         for address in others:
             with suppress(self._httpcore.ConnectError, self._httpcore.ConnectTimeout):
                 return await self._backend.connect_tcp(address, port, **short_options)
         return await self._backend.connect_tcp(last, port, **options)
+
+
+def _addresses_in(results: list[Any]) -> list[str]:
+    """Return the addresses that ``getaddrinfo`` has found, in order and without duplicates."""
+    return list(dict.fromkeys(socket_address[0] for *_, socket_address in results))
+
+
+def _with_short_timeout(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options for an address that is not the last, so that it leaves time for others."""
+    return options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}
