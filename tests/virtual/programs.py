@@ -21,12 +21,12 @@ import dns.exception
 import dns.message
 import dns.rcode
 import httpx2
-import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from jwt.algorithms import OKPAlgorithm
 
 import waypost
 from tests.support.extensions import enabled_apis
+from tests.support.jwts import sign
 from tests.support.waiting import wait_until
 from tests.virtual.world import Process, current_world, inside
 from waypost._client.readiness import follow_readiness
@@ -184,7 +184,7 @@ class Issuer(Program):
     def _issue(self, subject: str) -> None:
         expiry = int(time.time()) + LOGIN_S
         claims = {"iss": self.URL, "aud": self.AUDIENCE, "sub": subject, "exp": expiry}
-        self._files[subject].write_text(jwt.encode(claims, self._key, "EdDSA"))
+        self._files[subject].write_text(sign(claims, self._key, "EdDSA"))
 
     async def _main(self, stop: asyncio.Event) -> None:
         self._has_started = True

@@ -13,6 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support.clients.xds.secured_cluster import SecuredCluster
+from tests.support.jwts import sign
 from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
@@ -104,7 +105,7 @@ def test_reports_resume_after_an_expired_login(tmp_path: Path) -> None:
             "iat": now,
             "exp": now + lifetime_s,
         }
-        (tmp_path / "jwt").write_text(jwt.encode(claims, key, "ES256", {"kid": "1"}))
+        (tmp_path / "jwt").write_text(sign(claims, key, "ES256", kid="1"))
 
     def has_warned(text: str, port: int) -> bool:
         process.write_line(line(port=port))

@@ -8,12 +8,12 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 
 from tests.support.clusters import Cluster
+from tests.support.jwts import sign
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.processes import Cli
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
@@ -65,7 +65,7 @@ async def plant_credentials(server: LocalServer, texts: dict[str, str], folder: 
     rule = TrustRule("ci", issuer, "waypost", (("sub", "job"),), Grants(), jwks_file=str(keys))
     await administer(server, "trust", rule=rule)
     claims = {"iss": issuer, "aud": "waypost", "sub": "job", "exp": time.time() + 600}
-    texts["jwt"] = jwt.encode(claims, key, "ES256")
+    texts["jwt"] = sign(claims, key, "ES256")
     async with connected(server) as peer:
         body = await peer.receive(wire.PIECE, peer.request(wire.LOGIN, texts["jwt"]))
     texts["login"] = wire.decode_login_token(body).token

@@ -13,6 +13,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support.certificates import Certificates
+from tests.support.jwts import sign
 from tests.support.namespaces import GATEWAY
 
 AUDIENCE: Final = "waypost"
@@ -65,7 +66,7 @@ class Issuer(contextlib.ExitStack):
         claims = {"iss": self.url, "aud": AUDIENCE, "sub": subject}
         claims |= {"iat": now, "exp": now + _JWT_LIFETIME_S}
         draft = path.with_suffix(".new")
-        draft.write_text(jwt.encode(claims, self._key, "ES256", {"kid": "1"}))
+        draft.write_text(sign(claims, self._key, "ES256", kid="1"))
         draft.replace(path)
 
 

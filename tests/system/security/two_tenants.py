@@ -11,6 +11,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support.downloads import installed
+from tests.support.jwts import sign
 from tests.support.ports import free_port
 from tests.support.processes import Process
 
@@ -30,7 +31,7 @@ def key_file(directory: Path) -> str:
 def login_of(subject: str, key: ec.EllipticCurvePrivateKey = _KEY) -> dict[str, str]:
     """Return the body of a request to ``/v1/acl/login``."""
     claims = {"iss": ISSUER, "aud": AUDIENCE, "sub": subject, "exp": int(time.time()) + 3600}
-    return {"BearerToken": jwt.encode(claims, key, "ES256")}
+    return {"BearerToken": sign(claims, key, "ES256")}
 
 
 @contextlib.contextmanager

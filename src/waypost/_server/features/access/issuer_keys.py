@@ -190,8 +190,9 @@ def _is_exempt(url: httpx2.URL, entry: str) -> bool:
 
 
 class _Key(NamedTuple):
-    jwk: jwt.PyJWK
-    algorithms: tuple[str, ...]
+    id: str | None
+    by_algorithm: dict[str, jwt.PyJWK]
+    """The key for each algorithm that it accepts. Before PyJWT 2.16, a ``PyJWK`` has only one."""
     fingerprint: str
     """A digest of the public key, which is the same for every way to write the key."""
 
@@ -346,15 +347,18 @@ class Issuer:
 
     def _try_keys(self, text: str, rule: TrustRule) -> str:
         """Return the signing key's fingerprint or "". Raise PyJWT's error for a bad claim."""
-        key_id = jwt.get_unverified_header(text).get("kid")
+        header = jwt.get_unverified_header(text)
+        key_id, algorithm = header.get("kid"), str(header.get("alg"))
         # A JWT without a key id may match any key, and a key without an id may match any JWT.
-        keys = [key for key in self._keys if key_id is None or key.jwk.key_id in (key_id, None)]
+        keys = [key for key in self._keys if key_id is None or key.id in (key_id, None)]
         for key in keys[:_KEYS_MAX]:
-            with suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+            if algorithm not in key.by_algorithm:
+                continue
+            with suppress(jwt.InvalidSignatureError):
                 payload = jwt.decode(
                     text,
-                    key.jwk.key,
-                    algorithms=key.algorithms,
+                    key.by_algorithm[algorithm],
+                    algorithms=[algorithm],
                     audience=rule.audience,
                     leeway=rule.leeway_ms / 1000,
                     options={"require": ["exp", "aud", "sub"]},
@@ -403,7 +407,8 @@ def _load_keys(rule: TrustRule, result: Future[list[_Key]]) -> None:
 def _key_of(entry: Any) -> _Key | None:
     """Parse an entry of a key set. Return None unless it is a supported signing key."""
     try:
-        jwk = jwt.PyJWK({name: entry[name] for name in _PUBLIC_FIELDS if name in entry})
+        fields = {name: entry[name] for name in _PUBLIC_FIELDS if name in entry}
+        jwk = jwt.PyJWK(fields)
     except (jwt.PyJWTError, KeyError, TypeError, ValueError):
         return None  # RFC 7517 says to ignore unsupported keys.
 
@@ -419,4 +424,5 @@ def _key_of(entry: Any) -> _Key | None:
     allows_any_rsa = jwk.key_type == "RSA" and not entry.get("alg")
     encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     algorithms = _RSA if allows_any_rsa else (jwk.algorithm_name,)
-    return _Key(jwk, algorithms, hashlib.sha256(encoded).hexdigest())
+    by_algorithm = {algorithm: jwt.PyJWK(fields, algorithm) for algorithm in algorithms}
+    return _Key(jwk.key_id, by_algorithm, hashlib.sha256(encoded).hexdigest())

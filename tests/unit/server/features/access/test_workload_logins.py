@@ -13,7 +13,6 @@ from typing import Any
 from unittest import mock
 
 import httpx2
-import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
@@ -21,6 +20,7 @@ from msgspec.structs import replace
 
 import waypost
 from tests.support.clusters import Cluster
+from tests.support.jwts import sign
 from tests.support.nodes import running_server
 from tests.support.secured import (
     administer,
@@ -83,7 +83,7 @@ RULE = TrustRule(
 
 def signed(key: Any = KEY, algorithm: str = "ES256", **changes: Any) -> str:
     claims = {"iss": RULE.issuer, "aud": "waypost", "sub": "shop:orders", "exp": time.time() + 600}
-    return jwt.encode({k: v for k, v in (claims | changes).items() if v}, key, algorithm)
+    return sign({k: v for k, v in (claims | changes).items() if v}, key, algorithm)
 
 
 def jwks(key: ec.EllipticCurvePrivateKey) -> str:
