@@ -348,7 +348,8 @@ class Issuer:
     def _try_keys(self, text: str, rule: TrustRule) -> str:
         """Return the signing key's fingerprint or "". Raise PyJWT's error for a bad claim."""
         header = jwt.get_unverified_header(text)
-        key_id, algorithm = header.get("kid"), str(header.get("alg"))
+        key_id = header.get("kid")
+        algorithm = str(header.get("alg"))
         # A JWT without a key id may match any key, and a key without an id may match any JWT.
         keys = [key for key in self._keys if key_id is None or key.id in (key_id, None)]
         for key in keys[:_KEYS_MAX]:
