@@ -113,7 +113,7 @@ class Observer:
         self._election: Election | None = None
         """This worker's part in choosing a registrar. It stays None if that is an ancestor."""
         self._lock = OsLock()
-        """Keeps the observer's thread from joining an election after ``leave`` has begun."""
+        """Makes ``leave`` wait while the observer's thread joins an election."""
         self._started = Flag()
         """A flag that is set when the server serves, or when the observer leaves before that."""
         self._is_leaving = False
@@ -184,11 +184,12 @@ class Observer:
         Pass ``drain=True`` only if the server keeps serving during this call. If an ancestor is the
         registrar, the call has no effect.
         """
-        with self._lock:
-            self._is_leaving = True
+        self._is_leaving = True
         self._started.set()
-        if self._election is not None:
-            self._election.leave(self, drain=drain)
+        with self._lock:
+            election = self._election
+        if election is not None:
+            election.leave(self, drain=drain)
 
     def close(self) -> None:
         """Send the last report, and end the observation."""
@@ -224,16 +225,21 @@ class Observer:
     def _respond_to_elected_workers(self) -> None:
         """Join the server's workers, and respond to each one that becomes the registrar."""
         with self._lock:
-            if self._is_leaving or self._target.socket is None or stop_signal.is_stopping():
+            if self._is_stopping() or self._target.socket is None:
                 return
             election = self._join(self, self.hook.settings, self._target.socket)
             self._election = election
+        if self._is_stopping():  # The stop began during the join, so do not register now.
+            return
 
         while not election.has_ended.is_set and self in observers:
             registrar = election.find_or_become_registrar()
             if registrar is not None and self._connect(registrar):
                 self._respond()
             election.has_ended.wait(LOOK_S)
+
+    def _is_stopping(self) -> bool:
+        return self._is_leaving or stop_signal.is_stopping()
 
     def _connect(self, registrar: ChannelAddress) -> bool:
         try:
