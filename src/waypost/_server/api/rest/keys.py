@@ -63,6 +63,7 @@ class KeysResponse(msgspec.Struct, frozen=True):
 async def list_keys(call: Call) -> Response:
     """Return one page of the key-value store, or one key with its whole value."""
     keys = call.features.keys
+    limit = min(call.query.number("limit", LISTED_MAX), LISTED_MAX)
     if name := call.query.one("key"):
         key = full_key(name, _namespace(call))
         keys.note_read(key)
@@ -76,7 +77,6 @@ async def list_keys(call: Call) -> Response:
     else:
         namespaces = cooperatively([_namespace(call)])
         after = full_key(after, _namespace(call))
-    limit = min(call.query.number("limit", LISTED_MAX), LISTED_MAX)
 
     views = list[KeyView]()
     async for namespace in namespaces:
