@@ -80,6 +80,17 @@ def filter_query(_context: schemathesis.HookContext, query: dict[str, Any] | Non
     return not (query and query.get("key") and query.get("namespace") == "*")
 
 
+@SCHEMA.hook
+def filter_body(_context: schemathesis.HookContext, body: object) -> bool:
+    """Leave out a report with too many calls in total, because a schema cannot limit a sum."""
+    match body:
+        case {"attempts": [_, _, *_] as attempts}:
+            counts = [each.get("count", 1) for each in attempts if isinstance(each, dict)]
+            return sum(count for count in counts if isinstance(count, int | float)) <= 10**8
+        case _:
+            return True
+
+
 @pytest.fixture(scope="module")
 def base_url() -> Iterator[str]:
     """Run the server in its own thread, because Schemathesis makes blocking requests."""
