@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
 
-VERSION = os.environ.get("WINE_PYTHON", "3.15")
+VERSION = os.environ.get("WINE_PYTHON", "3.14")
 HOME = ROOT / ".cache/wine" / VERSION
 PYTHON = HOME / "python"
 PROGRAMS = ("micromamba", "wine", "x86_64-w64-mingw32-ld")
