@@ -259,16 +259,23 @@ def with_spares(context: MutualTls, backend: Any, httpcore: Any) -> Any:
     return backend
 
 
-class _MutualTlsBackend:
-    """A blocking network backend that gets its sockets from ``MutualTls.connect``."""
+class _BackendWrapper:
+    """The base class of network backends that replace only ``connect_tcp``."""
 
-    def __init__(self, context: MutualTls, backend: Any, httpcore: Any) -> None:
-        self._context = context
-        self._backend = backend
+    def __init__(self, backend: Any, httpcore: Any) -> None:
         self._httpcore = httpcore
+        self._backend = backend
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backend, name)
+
+
+class _MutualTlsBackend(_BackendWrapper):
+    """A blocking network backend that gets its sockets from ``MutualTls.connect``."""
+
+    def __init__(self, context: MutualTls, backend: Any, httpcore: Any) -> None:
+        super().__init__(backend, httpcore)
+        self._context = context
 
     def connect_tcp(
         self, host: str, port: int, timeout: float | None = None, **options: Any
@@ -287,24 +294,17 @@ class _MutualTlsBackend:
 
 
 def resolving_first(backend: Any, httpcore: Any) -> Any:
-    """Wrap httpcore's own blocking backend in a ``_ResolvingBackend``, but no custom one."""
+    """Wrap httpcore's default blocking backend. A custom one is returned as it is."""
     is_default = type(backend) is httpcore.SyncBackend
     return _ResolvingBackend(backend, httpcore) if is_default else backend
 
 
-class _ResolvingBackend:
+class _ResolvingBackend(_BackendWrapper):
     """A blocking network backend that starts the connect timeout after the name lookup.
 
     The async backends include the lookup in that timeout, and so does the blocking one from httpx2
     2.19. A slow name server would then make every instance look unreachable.
     """
-
-    def __init__(self, backend: Any, httpcore: Any) -> None:
-        self._httpcore = httpcore
-        self._backend = backend
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._backend, name)
 
     def connect_tcp(self, host: str, port: int, **options: Any) -> Any:
         if is_ip_address(host):
@@ -322,15 +322,8 @@ class _ResolvingBackend:
         return self._backend.connect_tcp(last, port, **options)
 
 
-class _AsyncResolvingBackend:
+class _AsyncResolvingBackend(_BackendWrapper):
     """The async counterpart of ``_ResolvingBackend``, which can also limit the lookup's time."""
-
-    def __init__(self, backend: Any, httpcore: Any) -> None:
-        self._httpcore = httpcore
-        self._backend = backend
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._backend, name)
 
     async def connect_tcp(self, host: str, port: int, **options: Any) -> Any:
         loop = any_loop.asyncio_loop()
@@ -359,5 +352,5 @@ def _addresses_in(results: list[Any]) -> list[str]:
 
 
 def _with_short_timeout(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options for an address that is not the last, so that it leaves time for others."""
+    """Shorten the timeout, so that an unreachable address leaves time for the next one."""
     return options | {"timeout": shorter(options.get("timeout"), CONNECT_S)}
