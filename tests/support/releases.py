@@ -21,6 +21,7 @@ from tests.support.paths import ROOT
 RELEASES: Final = (
     "0980581111904402f6e5bc8e8e6bd53666eb016c",  # 1.0.0
     "5aa4e6463a50d6276f253d2a6ae3c7ce41e40cb1",  # 1.0.0
+    "910f99e7261ee90ee41de5aa44acb08f3baf35ed",  # 1.1.0
 )
 """The commit of each earlier release, oldest first. This build must open what they have stored."""
 MIXABLE: Final = RELEASES[1:]
