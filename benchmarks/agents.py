@@ -48,7 +48,7 @@ def main() -> None:
         uvloop.run(_measure(stack, cluster, line, directory, target))
 
 
-def _start(stack: contextlib.ExitStack, *arguments: str) -> "tuple[subprocess.Popen[str], str]":
+def _start(stack: contextlib.ExitStack, *arguments: str) -> tuple[subprocess.Popen[str], str]:
     """Run a Python module, and return its process and its first line of output."""
     process = stack.enter_context(
         subprocess.Popen(
@@ -137,7 +137,7 @@ async def _measure(
 
 
 async def _print_cost(
-    subject: str, processes: "Iterable[subprocess.Popen[str] | subprocess.Popen[bytes]]"
+    subject: str, processes: Iterable[subprocess.Popen[str] | subprocess.Popen[bytes]]
 ) -> None:
     before, began_s = {each.pid: processor_s(each.pid) for each in processes}, time.monotonic()
     await asyncio.sleep(MEASURED_S)

@@ -62,7 +62,7 @@ def rss_mb(pid: int) -> float:
 class Client:
     """A minimal native-protocol client that sends one request at a time."""
 
-    async def open(self, address: tuple[str, int]) -> "Client":
+    async def open(self, address: tuple[str, int]) -> Client:
         self._reader, self._writer = await asyncio.open_connection(*address)
         self._frames = FrameReader(1 << 26)
         self._last = 0

@@ -30,7 +30,7 @@ class Cluster(Protocol):
     """A cluster of three members."""
 
     engine: str
-    processes: "dict[str, subprocess.Popen[bytes]]"
+    processes: dict[str, subprocess.Popen[bytes]]
 
     def start(self, name: str) -> None:
         """Start or restart a member."""
@@ -185,7 +185,7 @@ def takes_writes(cluster: Cluster) -> bool:
         elif isinstance(cluster, OurCluster):
             url = f"http://{cluster.http(leader)}/api/v1/services/warm/instances/warm"
             _json(url, {"host": "127.0.0.1", "port": 1, "ttl": 0}, "PUT")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -129,7 +129,7 @@ class _OpenLoop:
         try:
             async with asyncio.timeout(GIVE_UP_S):
                 await send(number)
-        except (TimeoutError, Unavailable):
+        except TimeoutError, Unavailable:
             self.failed += 1
         else:
             self.completed.append(time.perf_counter())

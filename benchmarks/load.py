@@ -154,7 +154,7 @@ def requests_of(
 
 
 @cache
-def _built(*, has_tls: bool) -> "tempfile.TemporaryDirectory[str]":
+def _built(*, has_tls: bool) -> tempfile.TemporaryDirectory[str]:
     folder = tempfile.TemporaryDirectory()
     source = Path(__file__).with_suffix(".c")
     tls = ("-DTLS", "-lssl") if has_tls else ()

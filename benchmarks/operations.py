@@ -189,7 +189,7 @@ class ApiClients:
         self._lock = ""
         self._last_id = 0
 
-    def __enter__(self) -> "ApiClients":
+    def __enter__(self) -> ApiClients:
         self._socket = socket.create_connection(self._native_address)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._frames = self._socket.makefile("rb")

@@ -25,7 +25,7 @@ WITH_CONSUL = {"WAYPOST_SERVE_WITH": "consul"}
 
 
 class Ours:
-    def __init__(self, process: "subprocess.Popen[str]", ready: dict[str, str]) -> None:
+    def __init__(self, process: subprocess.Popen[str], ready: dict[str, str]) -> None:
         self.process = process
         self.native = ready["native"]
         self.http = ready["http"]
@@ -117,7 +117,7 @@ def _disk() -> str | None:
     return os.environ.get("WAYPOST_BENCH_DIR") or None
 
 
-def _end(process: "subprocess.Popen[str] | subprocess.Popen[bytes]") -> None:
+def _end(process: subprocess.Popen[str] | subprocess.Popen[bytes]) -> None:
     process.terminate()
     try:
         process.wait(15)

@@ -130,7 +130,7 @@ def measure(rounds: int) -> tuple[dict[str, list[Figures]], Targets]:
         _create_project(project)
         _create_machines(Path(name))
 
-        def release(send: Callable[[Path, int], None], numbers: "itertools.count[int]") -> Figures:
+        def release(send: Callable[[Path, int], None], numbers: itertools.count[int]) -> Figures:
             (project / "changed.py").write_text(f"BUILT = {time.time_ns()}\n")
             os.sync()  # Waypost would otherwise wait for the writes that rsync has left.
             started_s = time.monotonic()

@@ -56,7 +56,7 @@ def _target(owner: griffe.Object, expression: object) -> griffe.Object | None:
     try:
         target = owner.modules_collection[expression.canonical_path]
         return target.final_target if target.is_alias else target
-    except (KeyError, griffe.AliasResolutionError):
+    except KeyError, griffe.AliasResolutionError:
         return None
 
 

@@ -79,7 +79,7 @@ class _IgnoredOutcome:
 class Attackers:
     """The attackers of one run, and the admin and client that they target."""
 
-    def __init__(self, simulation: "Simulation") -> None:
+    def __init__(self, simulation: Simulation) -> None:
         self.captured: list[MemberMessage | PeerFrame] = []
         self._simulation = simulation
         # The stream name is part of the seed, so renaming it would change every run with attackers.

@@ -99,7 +99,7 @@ class SimulatedClient:
         rng: Random,
         environment: ClientEnvironment,
         marks: Marks,
-        recorder: "HistoryRecorder",
+        recorder: HistoryRecorder,
     ) -> None:
         self._number = number
         self._gives_up_after = setting.client_timeout

@@ -79,7 +79,7 @@ class VirtualTimers:
         """Call a function after the current input has been handled."""
         self._soon.append(callback)
 
-    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> "Planned":
+    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> Planned:
         """Call a function after a delay in seconds."""
         planned = Planned(callback)
         self._call_later(max(int(delay_s * 1e9), FINEST), planned.do)

@@ -171,9 +171,7 @@ def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     print(f"{format_run(small, outcome)}\n\nWrote the timeline to {page}.\n", file=sys.stderr)
 
 
-def _with_progress(
-    outcomes: "Iterable[Outcome]", summary: "Summary", total: int
-) -> "Iterator[Outcome]":
+def _with_progress(outcomes: Iterable[Outcome], summary: Summary, total: int) -> Iterator[Outcome]:
     """Yield the outcomes while showing a progress bar."""
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 

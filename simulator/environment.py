@@ -36,15 +36,15 @@ class MachineEnvironment(Protocol):
         """Send a response to a client."""
         ...
 
-    def retired(self, machine: "Machine") -> None:
+    def retired(self, machine: Machine) -> None:
         """Handle a removed node that has shut down."""
         ...
 
-    def ended(self, machine: "Machine") -> None:
+    def ended(self, machine: Machine) -> None:
         """Handle a process exit on a machine that is still up."""
         ...
 
-    def status_changed(self, machine: "Machine", status: MemberStatus) -> None:
+    def status_changed(self, machine: Machine, status: MemberStatus) -> None:
         """Handle a change in a node's role, leader or epoch."""
         ...
 

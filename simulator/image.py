@@ -35,7 +35,7 @@ class Image:
         self.left: Epoch | None = None
 
     @classmethod
-    def of(cls, boot: Boot) -> "Image":
+    def of(cls, boot: Boot) -> Image:
         """Create an image from the state recovered from a disk."""
         image = cls()
         image.hard, image.snap = boot.hard, boot.snap
@@ -44,7 +44,7 @@ class Image:
         image.epoch, image.left = boot.epoch, boot.left
         return image
 
-    def copy(self) -> "Image":
+    def copy(self) -> Image:
         """Return an independent copy."""
         other = Image()
         other.hard, other.snap = self.hard, self.snap

@@ -28,7 +28,7 @@ class Snapshots:
     """The snapshots of one machine."""
 
     def __init__(
-        self, machine: "Machine", environment: MachineEnvironment, marks: Marks, *, keeps_tail: bool
+        self, machine: Machine, environment: MachineEnvironment, marks: Marks, *, keeps_tail: bool
     ):
         self._machine = machine
         self._environment = environment

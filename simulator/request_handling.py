@@ -31,7 +31,7 @@ class Requests:
     """
 
     def __init__(
-        self, process: "Process", oracle: Oracle, marks: Marks, reply: Callable[[Reply], None]
+        self, process: Process, oracle: Oracle, marks: Marks, reply: Callable[[Reply], None]
     ) -> None:
         self._process = process
         self._oracle = oracle

@@ -119,7 +119,7 @@ class Simulation:
         """The load weights that have reached the clients, or None if they use none."""
         self._weights, self._under_way = LoadWeights(), dict[str, float]()
 
-    def run(self, make: Callable[["Simulation"], Client]) -> list[float]:
+    def run(self, make: Callable[[Simulation], Client]) -> list[float]:
         """Run the simulation and return the sorted response times in seconds, except rejections."""
         setting, rng = self._setting, self._requests
         clients = [make(self) for _ in range(setting.clients)]

@@ -95,14 +95,14 @@ class Server(NamedTuple):
     """For Waypost, a token and the addresses of the members."""
     pids: Sequence[int] = ()
     """The ids of the first processes. For Waypost, the leader comes first."""
-    nodes: Sequence["Node"] = ()
+    nodes: Sequence[Node] = ()
     """For Waypost, the members and then the learners."""
 
 
 class Node:
     """A Waypost node that can be killed and started again."""
 
-    def __init__(self, processes: "Processes", name: str) -> None:
+    def __init__(self, processes: Processes, name: str) -> None:
         self.name = name
         self._processes = processes
         port, https = free_ports(2)
@@ -131,7 +131,7 @@ class Processes(contextlib.ExitStack):
         self._log = self.enter_context((self.directory / "log").open("ab"))
         self.push(self._show_log)
 
-    def start(self, *command: str) -> "subprocess.Popen[bytes]":
+    def start(self, *command: str) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(command, stdout=self._log, stderr=self._log, cwd=self.directory)
         self.callback(process.wait)
         self.callback(process.kill)

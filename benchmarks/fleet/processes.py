@@ -23,7 +23,7 @@ SETTLE_S = 4.0
 class Clients:
     """Processes that perform each command at the same time."""
 
-    def __init__(self, processes: "Sequence[subprocess.Popen[str]]") -> None:
+    def __init__(self, processes: Sequence[subprocess.Popen[str]]) -> None:
         self._processes = processes
         self.pids = [process.pid for process in processes]
 
@@ -73,7 +73,7 @@ class Usage(NamedTuple):
     us: list[float]
     seconds: float
 
-    def above(self, idle: "Usage") -> list[float]:
+    def above(self, idle: Usage) -> list[float]:
         """Return the CPU times without the share that the processes would have used anyway."""
         scale = self.seconds / idle.seconds
         return [us - idle_us * scale for us, idle_us in zip(self.us, idle.us, strict=True)]

@@ -140,7 +140,7 @@ class Bench(Processes):
     def write(self, name: str, text: str) -> None:
         (self.directory / name).write_text(text)
 
-    def popen(self, line: str, **streams: Any) -> "subprocess.Popen[bytes]":
+    def popen(self, line: str, **streams: Any) -> subprocess.Popen[bytes]:
         """Start a shell's command line, with the program's ``WAYPOST`` unless it sets another."""
         streams = {"stdin": subprocess.DEVNULL, "stdout": self._log, "stderr": self._log} | streams
         environment = self._environment | ({"WAYPOST": self.program} if self.program else {})
@@ -175,7 +175,7 @@ class Bench(Processes):
         self.commands_s = before_s
         return output
 
-    def serve(self, line: str, port: int) -> "subprocess.Popen[bytes]":
+    def serve(self, line: str, port: int) -> subprocess.Popen[bytes]:
         """Start a server, and wait until it accepts connections."""
         process = self.popen(line)
 

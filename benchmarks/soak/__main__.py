@@ -80,7 +80,7 @@ def main() -> int:
 
 
 @contextlib.contextmanager
-def _client(role: str, addresses: str, directory: str) -> Iterator["subprocess.Popen[bytes]"]:
+def _client(role: str, addresses: str, directory: str) -> Iterator[subprocess.Popen[bytes]]:
     environment = os.environ | {"WAYPOST": addresses, "XDG_CACHE_HOME": directory}
     command = [PYTHON, "-m", "benchmarks.soak.clients", role, directory]
     with subprocess.Popen(command, env=environment) as process:

@@ -64,7 +64,7 @@ class Rounds:
             self._http.request(method, path, content, {"Content-Type": "application/json"})
             response = self._http.getresponse()
             text = response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             self._http.close()
             raise
         if response.status >= 400:

@@ -53,9 +53,7 @@ def serve_grpc(name: bytes) -> int:
 
 
 @contextmanager
-def native(
-    address: str, service: str, name: str, port: int, ttl_s: int
-) -> Generator[Report, None, None]:
+def native(address: str, service: str, name: str, port: int, ttl_s: int) -> Generator[Report]:
     """Register the provider with Waypost's own client library."""
     with (
         waypost.connect(address, cache_dir=None) as registry,
@@ -65,9 +63,7 @@ def native(
 
 
 @contextmanager
-def consul(
-    address: str, service: str, name: str, port: int, ttl_s: int
-) -> Generator[Report, None, None]:
+def consul(address: str, service: str, name: str, port: int, ttl_s: int) -> Generator[Report]:
     """Register the provider with py-consul, and update its TTL check from a background thread."""
     library: Any = importlib.import_module("consul")
     client = library.Consul(*split_host_port(address))
@@ -94,9 +90,7 @@ def consul(
 
 
 @contextmanager
-def eureka(
-    address: str, service: str, name: str, port: int, ttl_s: int
-) -> Generator[Report, None, None]:
+def eureka(address: str, service: str, name: str, port: int, ttl_s: int) -> Generator[Report]:
     """Register the provider with py-eureka-client, which renews the lease in the background."""
     library: Any = importlib.import_module("py_eureka_client.eureka_client")
     client = library.EurekaClient(

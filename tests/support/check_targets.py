@@ -19,7 +19,7 @@ class Target:
         self.request_count += 1
         try:
             await self.handler(reader, writer)
-        except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+        except OSError, asyncio.IncompleteReadError, asyncio.CancelledError:
             pass
         finally:
             writer.close()

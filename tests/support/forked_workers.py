@@ -65,7 +65,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
 class _Worker:
     """The main process's handle for a worker. The worker exits when its pipe is closed."""
 
-    def __init__(self, session: pytest.Session, others: list["_Worker"]) -> None:
+    def __init__(self, session: pytest.Session, others: list[_Worker]) -> None:
         self._session = session
         self.pending: deque[pytest.Item] = deque()
         self.pipe, child_pipe = Pipe()
@@ -95,7 +95,7 @@ class _Worker:
         item, config = self.pending.popleft(), self._session.config
         try:
             reports = self.pipe.recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             pytest.exit(f"A worker crashed in {item.nodeid}.", pytest.ExitCode.TESTS_FAILED)
         for data in reports:
             report = config.hook.pytest_report_from_serializable(config=config, data=data)
@@ -121,7 +121,7 @@ class _Runner:
                 items = [self._session.items[at] for at in self._pipe.recv()]
                 for item, following in itertools.zip_longest(items, items[1:]):
                     self._config.hook.pytest_runtest_protocol(item=item, nextitem=following)
-        except (EOFError, ConnectionError, KeyboardInterrupt):
+        except EOFError, ConnectionError, KeyboardInterrupt:
             self._session._setupstate.teardown_exact(None)
         gc.collect()  # As at the end of a session, report the leaks of the last tests.
         with warnings.catch_warnings(action="error"):

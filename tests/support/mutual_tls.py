@@ -61,7 +61,7 @@ class Mesh(contextlib.ExitStack):
         process = self.cli.start(*arguments, server=self.logins[identity], env=env, own_group=True)
         return self.enter_context(process)
 
-    def serve(self, service: str, *options: str, kind: str = "http", port: int = 0) -> "Served":
+    def serve(self, service: str, *options: str, kind: str = "http", port: int = 0) -> Served:
         """Start a program behind an inbound proxy, and wait until the proxy has reported."""
         if service not in self.logins:
             self.allow(service)
@@ -77,7 +77,7 @@ class Mesh(contextlib.ExitStack):
             poll_until(lambda: json.loads(self.run("describe", service))["mtls"], "it reports")
         return Served(service, port, process, record)
 
-    def enforce(self, served: "Served") -> None:
+    def enforce(self, served: Served) -> None:
         self.run("mtls", served.service, "--enforce", "--anyway")
         assert b" 403 " in exchange(served.port)
 

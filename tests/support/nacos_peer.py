@@ -37,7 +37,7 @@ class Peer(asyncio.Protocol):
         self._unread: dict[int, bytes] = {}
 
     @classmethod
-    async def connect(cls, address: str, *, sets_up: bool = True, **options: Any) -> "Peer":
+    async def connect(cls, address: str, *, sets_up: bool = True, **options: Any) -> Peer:
         host, _, port = address.rpartition(":")
         loop = asyncio.get_running_loop()
         _, peer = await loop.create_connection(cls, host, int(port), **options)

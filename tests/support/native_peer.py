@@ -67,7 +67,7 @@ class Peer:
         """Whether ``frame`` responds to PING frames and skips GOING frames."""
 
     @classmethod
-    async def connect(cls, address: tuple[str, int], receive_bytes: int = 0) -> "Peer":
+    async def connect(cls, address: tuple[str, int], receive_bytes: int = 0) -> Peer:
         """Connect without a handshake. ``receive_bytes`` limits the receive buffers."""
         sock = socket.socket()
         sock.setblocking(False)

@@ -252,7 +252,7 @@ def is_alive(pid: int) -> bool:
     """Return True if a process exists and is not a zombie. This needs Linux."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     return stat.rpartition(")")[2].split()[0] != "Z"
 

@@ -35,7 +35,7 @@ async def connect_here(
 class Peer:
     """One connection of a client to the scripted node."""
 
-    def __init__(self, node: "ScriptedNode", writer: asyncio.StreamWriter) -> None:
+    def __init__(self, node: ScriptedNode, writer: asyncio.StreamWriter) -> None:
         self.node = node
         self.writer = writer
 

@@ -67,7 +67,7 @@ def _delays(
         delay_s = min(delay_s * 1.5, _DELAY_MAX_S)
     try:
         source = inspect.getsource(condition).strip()
-    except (OSError, TypeError):
+    except OSError, TypeError:
         source = repr(condition)
     details = description() if callable(description) else description
     raise AssertionError(

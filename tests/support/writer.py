@@ -52,7 +52,7 @@ class Writer:
             number = len(self.acknowledged) + 1
             try:
                 await self._register(number)
-            except (OSError, WaypostError):
+            except OSError, WaypostError:
                 self._disconnect()
                 self._failures += 1
             await asyncio.sleep(PACE_S)

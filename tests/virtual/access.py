@@ -118,7 +118,7 @@ class Access:
             and (app != _WITH_JWT or self.subject != "nobody")
         )
 
-    def admits(self, client: "Client") -> bool:
+    def admits(self, client: Client) -> bool:
         return (
             self.permits(app := client.app)
             and self.entries[app].name == client.identity

@@ -19,7 +19,7 @@ real_s: Final = time.monotonic
 
 
 class _Running(threading.local):
-    process: "Process | None" = None
+    process: Process | None = None
 
 
 running: Final = _Running()

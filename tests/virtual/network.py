@@ -57,7 +57,7 @@ class Machine:
         """The bound sockets, by type, host and port."""
         self.ports = itertools.count(_FIRST_PORT)
 
-    def socket_at(self, kind: int, host: str, port: int) -> "Socket | None":
+    def socket_at(self, kind: int, host: str, port: int) -> Socket | None:
         wildcard = "::" if ":" in host else "0.0.0.0"
         return self.bound.get((kind, host, port)) or self.bound.get((kind, wildcard, port))
 
@@ -66,7 +66,7 @@ class Machine:
 class LinkFault:
     """A fault of all links between two groups of machines, in both directions."""
 
-    network: "Network" = field(repr=False)
+    network: Network = field(repr=False)
     one: list[str]
     other: list[str]
     loss: float
@@ -84,7 +84,7 @@ class LinkFault:
 class Network:
     """The machines of a world, and the faults of their links."""
 
-    def __init__(self, world: "VirtualWorld") -> None:
+    def __init__(self, world: VirtualWorld) -> None:
         self.world = world
         self.machines: dict[str, Machine] = {}
         self.faults: list[LinkFault] = []
@@ -135,7 +135,7 @@ class Socket:
 
     type: socket.SocketKind
 
-    def __init__(self, process: "Process", family: int) -> None:
+    def __init__(self, process: Process, family: int) -> None:
         self.family, self.proto = socket.AddressFamily(family), 0
         self._process, self._machine, self._world = process, process.machine, process.world
         self._network = process.world.network
@@ -260,7 +260,7 @@ class Socket:
 class UdpSocket(Socket):
     type = socket.SOCK_DGRAM
 
-    def __init__(self, process: "Process", family: int) -> None:
+    def __init__(self, process: Process, family: int) -> None:
         super().__init__(process, family)
         self._received: deque[tuple[bytes, Address]] = deque()
 
@@ -301,7 +301,7 @@ class UdpSocket(Socket):
 class TcpSocket(Socket):
     type = socket.SOCK_STREAM
 
-    def __init__(self, process: "Process", family: int) -> None:
+    def __init__(self, process: Process, family: int) -> None:
         super().__init__(process, family)
         self._backlog: deque[TcpSocket] | None = None
         """The connections that wait for ``accept``, or None if this socket does not listen."""
@@ -325,7 +325,7 @@ class TcpSocket(Socket):
     def listen(self, _backlog: int = 0) -> None:
         self._backlog = self._backlog or deque()
 
-    def accept(self) -> tuple["TcpSocket", Address]:
+    def accept(self) -> tuple[TcpSocket, Address]:
         if not self._backlog:
             raise BlockingIOError
         accepted = self._backlog.popleft()

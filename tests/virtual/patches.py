@@ -102,7 +102,7 @@ def apply(undo: ExitStack, seed: int) -> None:
     replace(disk, "try_lock", _lock_directory)
 
 
-def _lock_directory(process: "Process", file: int, *, is_shared: bool = False) -> bool:
+def _lock_directory(process: Process, file: int, *, is_shared: bool = False) -> bool:
     # A killed process keeps its files open until the world ends, so it must hold no lock. A shared
     # lock only tests whether the directory is in use, and is released at once.
     if not process.is_main and not is_shared:
@@ -111,7 +111,7 @@ def _lock_directory(process: "Process", file: int, *, is_shared: bool = False) -
 
 
 def _new_socket(
-    process: "Process",
+    process: Process,
     _class: type,
     family: int = socket.AF_INET,
     type: int = socket.SOCK_STREAM,
@@ -123,13 +123,13 @@ def _new_socket(
     return (TcpSocket if type == socket.SOCK_STREAM else UdpSocket)(process, family)
 
 
-def _reserve_port(process: "Process", port: int) -> None:
+def _reserve_port(process: Process, port: int) -> None:
     """Reserve a port for ``free_ports``, but only until the world ends."""
     UdpSocket(process, socket.AF_INET).bind(("127.0.0.1", port + 1000))
 
 
 def _getaddrinfo(
-    process: "Process",
+    process: Process,
     host: str | bytes,
     port: int,
     family: int = 0,
@@ -149,7 +149,7 @@ def _getaddrinfo(
 class _Poll:
     """A ``select.poll`` that tests whether one socket is readable or has been closed."""
 
-    def __init__(self, process: "Process") -> None:
+    def __init__(self, process: Process) -> None:
         self._sockets = process.sockets
 
     def register(self, file: int | TcpSocket, mask: int) -> None:
@@ -160,7 +160,7 @@ class _Poll:
         return [(self._socket.fileno(), self._mask)] if can_read or self._socket.has_hung_up else []
 
 
-def _seed_generator(process: "Process", generator: random.Random, seed: Any = None) -> None:
+def _seed_generator(process: Process, generator: random.Random, seed: Any = None) -> None:
     _seed(generator, process.rng.getrandbits(64) if seed is None else seed)
 
 
@@ -170,7 +170,7 @@ class _Datetime(datetime):
         return datetime.fromtimestamp(time.time(), tz)
 
 
-def _start_thread(process: "Process", thread: threading.Thread) -> None:
+def _start_thread(process: Process, thread: threading.Thread) -> None:
     """Run a thread's function to its end on the event loop, after a delay."""
     # A subclass, such as the worker of anyio, usually waits for work forever.
     assert type(thread) is threading.Thread, f"{thread} would block the world. Use real time."
@@ -187,7 +187,7 @@ def _submit(_process: object, _pool: object, function: Any, /, *args: Any, **kwa
     return future
 
 
-async def run_like_thread(process: "Process", function: Callable[..., Any], *args: Any) -> Any:
+async def run_like_thread(process: Process, function: Callable[..., Any], *args: Any) -> Any:
     """Run the function of ``asyncio.to_thread``, which may block in ``_ClientLoop.wait``."""
     await asyncio.sleep(process.disk_delay_s())
     thread = greenlet.greenlet(function)
@@ -225,7 +225,7 @@ class _DiskQueue(SimpleQueue[Any]):
 class _Disk(DiskThread):
     """Takes the steps of the real disk thread from timers, instead of blocking between them."""
 
-    def __init__(self, process: "Process", *args: Any, **kwargs: Any) -> None:
+    def __init__(self, process: Process, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._process = process
         self._queue = _DiskQueue()

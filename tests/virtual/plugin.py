@@ -41,7 +41,7 @@ def new_virtual_loop(item: pytest.Item) -> asyncio.AbstractEventLoop:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Fail on an error in another process. A test that expects one must clear the list."""
     yield
     if (world := item.stash.get(_WORLD, None)) and world.errors:

@@ -243,7 +243,7 @@ class PythonProvider(Provider):
 
     registry: Callable[[], str]
     """Returns the current connection string."""
-    on_drained: Callable[["PythonProvider", Drained], None]
+    on_drained: Callable[[PythonProvider, Drained], None]
 
     @property
     def is_ready(self) -> bool:
@@ -304,7 +304,7 @@ class ConsulProvider(Provider):
 class Call:
     """One call by name, including its lookup and its retries."""
 
-    consumer: "Consumer"
+    consumer: Consumer
     service: str
     method: str
     began_s: float

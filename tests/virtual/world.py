@@ -79,7 +79,7 @@ class VirtualWorld:
             if is_error and not process.is_main:
                 self.errors.append(f"{process.name}: {text}")
 
-    def spawn(self, name: str, machine: str, program: Main) -> "Process":
+    def spawn(self, name: str, machine: str, program: Main) -> Process:
         """Start a program in a new process. The machine is created or switched on if necessary."""
         _LOGGER.setLevel(logging.INFO)  # The level of the waypost command.
         process = Process(self, name, self.network.machine(machine))

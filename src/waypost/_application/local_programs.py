@@ -90,11 +90,11 @@ class _Scope:
         from_env_file = {name: in_file[name] for name in in_file if name in missing}
         return cls(program, from_env_file, environment)
 
-    def adding(self, more: Environment) -> "_Scope":
+    def adding(self, more: Environment) -> _Scope:
         """Return a scope with further variables in its last layer."""
         return _Scope(self.program, self.from_env_file, self.environment, {**self._added, **more})
 
-    def adding_env_entries(self) -> "_Scope":
+    def adding_env_entries(self) -> _Scope:
         """Return a scope that also has the entries of the table's ``env`` that can be expanded.
 
         An entry is left out if it needs a variable that is not set. That is normal for an entry

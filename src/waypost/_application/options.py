@@ -497,7 +497,7 @@ def validate_settings(settings: InstanceSettings) -> None:
     settings.ready_port()
 
 
-def _check_of(text: str, values: OptionValues) -> "Check":
+def _check_of(text: str, values: OptionValues) -> Check:
     from waypost._client.provider.check import ProgramCheck
 
     kind, equals, target = text.partition("=")

@@ -86,13 +86,13 @@ def _parse_host_pattern(text: str) -> str:
     return text.lower().removesuffix(".")
 
 
-def _parse_certificates(path: str) -> "Callable[[], ssl.SSLContext]":
+def _parse_certificates(path: str) -> Callable[[], ssl.SSLContext]:
     context = Renewable([path], partial(_load_certificates, path))
     context.current()  # Report an unusable file now.
     return context.current
 
 
-def _load_certificates(path: str) -> "ssl.SSLContext":
+def _load_certificates(path: str) -> ssl.SSLContext:
     import ssl
 
     from waypost._net.tls import clean_copy

@@ -121,7 +121,7 @@ class Ranking:
     """
 
     def __init__(
-        self, endpoints: tuple[TrackedEndpoint, ...], previous: "Ranking | None" = None
+        self, endpoints: tuple[TrackedEndpoint, ...], previous: Ranking | None = None
     ) -> None:
         """Rank the instances, and hash only the names that the ``previous`` ranking lacks."""
         self.weights = {endpoint: endpoint.weight for endpoint in endpoints}

@@ -31,7 +31,7 @@ class Balancer:
 
     def __init__(
         self,
-        registry: "str | Registry | BlockingRegistry | None" = None,
+        registry: str | Registry | BlockingRegistry | None = None,
         *,
         policy: PolicyName | PolicyFunction | None = None,
         key: str | KeyFunction | None = None,

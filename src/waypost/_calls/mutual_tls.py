@@ -34,7 +34,7 @@ class MutualTls(StandardContext):
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(
-        self, certificate: "Certificate", server_name: str, spares: Spares | None = None
+        self, certificate: Certificate, server_name: str, spares: Spares | None = None
     ) -> None:
         self.certificate = certificate
         self.server_name = server_name
@@ -108,7 +108,7 @@ class MutualTls(StandardContext):
 
 
 @lru_cache(1024)  # Equal destinations share their connections.
-def _context_for(certificate: "Certificate", service: str, spares: Spares | None) -> MutualTls:
+def _context_for(certificate: Certificate, service: str, spares: Spares | None) -> MutualTls:
     return MutualTls(certificate, server_name_of(service), spares)
 
 

@@ -125,7 +125,7 @@ class CallRouter:
 
     def __init__(
         self,
-        registry: "str | Registry | BlockingRegistry | None",
+        registry: str | Registry | BlockingRegistry | None,
         *,
         overrides: dict[str, Any],
         services: Collection[str] | None,
@@ -157,7 +157,7 @@ class CallRouter:
         vars(self).update(state)
         _shared.add(self)
 
-    def with_default_policy(self, policy: PolicyName) -> "CallRouter":
+    def with_default_policy(self, policy: PolicyName) -> CallRouter:
         """Return a router that uses this policy unless the service or the balancer sets one."""
         pool_options = self._pool_options | {"default_policy": policy}
         return CallRouter(

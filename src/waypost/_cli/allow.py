@@ -465,7 +465,7 @@ async def _rotate(
 ) -> int:
     try:
         state = await request_access(server, request)
-    except (Unavailable, Unauthenticated):
+    except Unavailable, Unauthenticated:
         # An admin who invalidates their own token loses the connection, although the rotation has
         # succeeded. A generated token cannot be retrieved later, so test it, and deliver it if it
         # works.

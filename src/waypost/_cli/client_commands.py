@@ -86,7 +86,7 @@ async def _call_with_registry(
 
 
 async def _explain_unknown(
-    registry: "waypost.Registry", message: str, name: str, instance_id: str
+    registry: waypost.Registry, message: str, name: str, instance_id: str
 ) -> str:
     """Return an improved ``message`` for an unknown service, instance or rollout."""
     # The user may have named a worker or a job instead of a service. This lookup can fail, for
@@ -101,7 +101,7 @@ async def _explain_unknown(
     return message + await _nearest(registry, name, instance_id)
 
 
-async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
+async def _nearest(registry: waypost.Registry, service: str, instance_id: str) -> str:
     """Return a hint to append to an error about an unknown service, instance or rollout.
 
     The hint suggests a similar name or another site. Return "" if there is nothing to suggest.
@@ -141,17 +141,17 @@ async def default_namespace(server: str, option: str | None) -> str:
         return namespace_of(full_name)
 
 
-def in_namespace(registry: "waypost.Registry", items: Iterable[_Item]) -> list[_Item]:
+def in_namespace(registry: waypost.Registry, items: Iterable[_Item]) -> list[_Item]:
     """Return the items of a list that are in the default namespace, or all if there is none."""
     return [item for item in items if is_listed(registry, item.service)]
 
 
-def is_listed(registry: "waypost.Registry", service: str) -> bool:
+def is_listed(registry: waypost.Registry, service: str) -> bool:
     """Return True if a list shows a service. The client must have connected."""
     return core_of(registry).namespace.name in ("", namespace_of(service))
 
 
-def namespace_notes(registry: "waypost.Registry", verb: str = "shown") -> list[str]:
+def namespace_notes(registry: waypost.Registry, verb: str = "shown") -> list[str]:
     """Return a note if a command covers only one namespace. The client must have connected."""
     name = core_of(registry).namespace.name
     return [f"Only the namespace {name} is {verb}. Use --namespace / for all."] if name else []

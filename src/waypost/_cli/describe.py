@@ -89,7 +89,7 @@ class _Description(msgspec.Struct, frozen=True):
 @click.command()
 @click.argument("name")
 @client_command("describe {name!r}")
-async def describe(registry: "waypost.Registry", name: str) -> int:
+async def describe(registry: waypost.Registry, name: str) -> int:
     """Show everything about the service NAME on one screen.
 
     The command shows the state and its reason, the declaration, instances, checks, drains, the
@@ -121,14 +121,14 @@ async def describe(registry: "waypost.Registry", name: str) -> int:
     return exits.OK
 
 
-async def _records_of(registry: "waypost.Registry", name: str) -> list[Record]:
+async def _records_of(registry: waypost.Registry, name: str) -> list[Record]:
     try:
         return list((await registry.resolve(name, health="any")).records)
-    except (UnknownService, NoInstance):
+    except UnknownService, NoInstance:
         return []
 
 
-async def _collect(registry: "waypost.Registry", name: str) -> _Description:
+async def _collect(registry: waypost.Registry, name: str) -> _Description:
     core = core_of(registry)
     details = await details_of(registry, name)
 
@@ -216,7 +216,7 @@ def _print(shown: _Description) -> None:
         output.print_table(HEADINGS, rows, *notes)
 
 
-def _facts_of(shown: _Description) -> "dict[str, Sequence[str | Text]]":
+def _facts_of(shown: _Description) -> dict[str, Sequence[str | Text]]:
     """Return the lines of each fact, by its label. A fact without lines is not printed."""
     details = shown.details
     traffic = shown.traffic
@@ -244,7 +244,7 @@ def _facts_of(shown: _Description) -> "dict[str, Sequence[str | Text]]":
     }
 
 
-def _print_facts(facts: "dict[str, Sequence[str | Text]]") -> None:
+def _print_facts(facts: dict[str, Sequence[str | Text]]) -> None:
     width = max(map(len, facts))
     for label, all_lines in facts.items():
         lines = list(all_lines[:_ROWS_MAX])
@@ -256,7 +256,7 @@ def _print_facts(facts: "dict[str, Sequence[str | Text]]") -> None:
             output.print_line(styled(heading.ljust(width), "bold"), line)
 
 
-def _problem_lines(shown: _Description) -> "list[Text]":
+def _problem_lines(shown: _Description) -> list[Text]:
     problems = [
         styled(f"{problem.kind}: {problem.message}", output.problem_color(problem))
         for problem in shown.details.problems

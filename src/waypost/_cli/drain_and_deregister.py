@@ -44,7 +44,7 @@ def _target(arguments: dict[str, Any]) -> str:
 )
 @client_command(lambda arguments: f"deregister {_target(arguments)}")
 async def deregister(
-    registry: "waypost.Registry", name: str, instance_id: str, machine: str | None
+    registry: waypost.Registry, name: str, instance_id: str, machine: str | None
 ) -> int:
     """Remove the instance ID of the service NAME, even if another client registered it.
 
@@ -70,7 +70,7 @@ async def deregister(
     return exits.OK
 
 
-async def _forget_service(registry: "waypost.Registry", name: str) -> int:
+async def _forget_service(registry: waypost.Registry, name: str) -> int:
     """Forget the last crash of a service without instances, and return the exit code."""
     details = await details_of(registry, name)
     service = details.health.service
@@ -117,7 +117,7 @@ def _drain_action(arguments: dict[str, Any]) -> str:
 @click.option("--undo", is_flag=True, help="Return the instances to service.")
 @client_command(_drain_action)
 async def drain(
-    registry: "waypost.Registry",
+    registry: waypost.Registry,
     name: str,
     instance_id: str,
     host: str | None,
@@ -158,7 +158,7 @@ async def drain(
     return exits.OK
 
 
-def _warn_of_namespace(registry: "waypost.Registry") -> None:
+def _warn_of_namespace(registry: waypost.Registry) -> None:
     """Warn that a host may have more instances outside the namespace that was searched.
 
     Call this function after a request, because the namespace may be unknown until the client has
@@ -168,7 +168,7 @@ def _warn_of_namespace(registry: "waypost.Registry") -> None:
         warn(note)
 
 
-async def _drain_host(registry: "waypost.Registry", host: str, deadline: float, reason: str) -> int:
+async def _drain_host(registry: waypost.Registry, host: str, deadline: float, reason: str) -> int:
     keys = await _registered_at(registry, host)
     _warn_of_namespace(registry)
     if not keys:
@@ -188,7 +188,7 @@ async def _drain_host(registry: "waypost.Registry", host: str, deadline: float, 
     return max(codes, default=exits.OK)  # OK is 0, so any failure outweighs it.
 
 
-async def _registered_at(registry: "waypost.Registry", host: str) -> list[InstanceKey]:
+async def _registered_at(registry: waypost.Registry, host: str) -> list[InstanceKey]:
     """Return the instances at a host in the client's namespace, except those of other sites."""
     listed = await registry.services()
     keys: list[InstanceKey] = []
@@ -200,7 +200,7 @@ async def _registered_at(registry: "waypost.Registry", host: str) -> list[Instan
 
 
 async def _drain_arrivals(
-    registry: "waypost.Registry", host: str, services: set[str], reason: str
+    registry: waypost.Registry, host: str, services: set[str], reason: str
 ) -> None:
     """Make a host's new instances start drained, for as many services as the token allows."""
     namespace = core_of(registry).namespace.name
@@ -216,7 +216,7 @@ async def _drain_arrivals(
         )
 
 
-async def _write_host_drain(registry: "waypost.Registry", command: DrainHost) -> None:
+async def _write_host_drain(registry: waypost.Registry, command: DrainHost) -> None:
     await core_of(registry).drain_host(command)
 
     subject = f"New instances of {command.service}" if command.service else "New instances"
@@ -224,7 +224,7 @@ async def _write_host_drain(registry: "waypost.Registry", command: DrainHost) ->
     output.print_event(words, "host-drained", host=command.host, service=command.service)
 
 
-async def _undrain_host(registry: "waypost.Registry", host: str) -> None:
+async def _undrain_host(registry: waypost.Registry, host: str) -> None:
     before = await _all_overrides(registry)
     _warn_of_namespace(registry)
     host_drains = [
@@ -258,14 +258,14 @@ async def _undrain_host(registry: "waypost.Registry", host: str) -> None:
         )
 
 
-async def _all_overrides(registry: "waypost.Registry") -> OverrideList:
+async def _all_overrides(registry: waypost.Registry) -> OverrideList:
     listed = await registry.overrides()
     if listed.has_more:
         raise Rejected("There are too many overrides to search. Pass NAME and ID instead.")
     return listed
 
 
-async def _undrain_arrivals(registry: "waypost.Registry", drain: HostDrain) -> None:
+async def _undrain_arrivals(registry: waypost.Registry, drain: HostDrain) -> None:
     """End the drain of a host's new instances, if this client is entitled to.
 
     A drain of all services stays if the client is limited to a namespace. Any drain stays if the
@@ -285,14 +285,14 @@ async def _undrain_arrivals(registry: "waypost.Registry", drain: HostDrain) -> N
         output.print_event(words, "host-undrained", host=drain.host)
 
 
-async def _undrain(registry: "waypost.Registry", name: str, instance_id: str) -> None:
+async def _undrain(registry: waypost.Registry, name: str, instance_id: str) -> None:
     await registry.undrain(name, instance_id)
     words = f"{name}/{instance_id} is no longer drained by an operator. It gets calls if healthy."
     output.print_event(words, "undrained", service=name, id=instance_id)
 
 
 async def _drain(
-    registry: "waypost.Registry", name: str, instance_id: str, deadline: float, reason: str
+    registry: waypost.Registry, name: str, instance_id: str, deadline: float, reason: str
 ) -> int:
     """Drain one instance, print who has confirmed that, and return the exit code."""
     drained = await registry.drain(name, instance_id, deadline, why=reason)

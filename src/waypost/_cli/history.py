@@ -56,7 +56,7 @@ _NO_LIMIT: Final = 1 << 30
 )
 @client_command("read the history")
 async def history(
-    registry: "waypost.Registry", name: str, only_id: str, since_ms: int | None, limit: int | None
+    registry: waypost.Registry, name: str, only_id: str, since_ms: int | None, limit: int | None
 ) -> None:
     """Show recent changes to the instances, split and call settings of NAME, or of all services.
 
@@ -107,7 +107,7 @@ def newest_first(page: PastChanges) -> list[PastEvent]:
     return sorted(events, key=attrgetter("revision"), reverse=True)
 
 
-def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> "list[list[str | Text]]":
+def rows_of(changes: Sequence[PastEvent], *, with_service: bool) -> list[list[str | Text]]:
     rows: list[list[str | Text]] = []
     for change in changes:
         if isinstance(change, PastSplit):
@@ -152,7 +152,7 @@ def _instance_reason(change: PastChange) -> str:
     return "; ".join(reasons)
 
 
-def _event_text(event: InstanceEvent) -> "Text":
+def _event_text(event: InstanceEvent) -> Text:
     match event:
         case "removed":
             return output.styled(event, "")
@@ -164,7 +164,7 @@ def _event_text(event: InstanceEvent) -> "Text":
             return output.status_text(event)
 
 
-def _split_cells(change: PastSplit) -> "tuple[Text, str]":
+def _split_cells(change: PastSplit) -> tuple[Text, str]:
     """Return the event and the reason for a change to a split."""
     split = change.split
     is_by_rollout = bool(change.why)  # The field is empty if an operator has set the shares.

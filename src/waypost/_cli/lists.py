@@ -53,7 +53,7 @@ def list_group() -> None:
 @click.command(short_help="List the services, with their states and traffic.")
 @click.option("--site", default="", metavar="NAME", help="List the services of another site.")
 @client_command("list the services")
-async def services(registry: "waypost.Registry", site: str) -> None:
+async def services(registry: waypost.Registry, site: str) -> None:
     """List the services that have instances or are declared, with their states and traffic.
 
     The rate, the errors and the latency cover the attempts of the last 30 seconds. The latency
@@ -137,7 +137,7 @@ def _service_view(
 
 def _service_row(
     summary: ServiceSummary, health: ServiceHealth | None, traffic: TrafficSummary | None
-) -> "list[str | Text]":
+) -> list[str | Text]:
     return [
         summary.shown_service,
         "-" if health is None else output.state_text(health.state),
@@ -146,12 +146,12 @@ def _service_row(
     ]
 
 
-async def _states(registry: "waypost.Registry") -> list[ServiceHealth]:
+async def _states(registry: waypost.Registry) -> list[ServiceHealth]:
     body = await core_of(registry).inspect(Inspect("states"))
     return in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
 
 
-async def _traffic(registry: "waypost.Registry") -> dict[str, TrafficSummary]:
+async def _traffic(registry: waypost.Registry) -> dict[str, TrafficSummary]:
     body = await core_of(registry).inspect(Inspect("traffic"))
     return msgspec.json.decode(body, type=TrafficList).services
 
@@ -206,7 +206,7 @@ def _traffic_notes(
 @click.command(short_help="List the health checks of a service.")
 @click.argument("name")
 @client_command("show the checks of {name!r}")
-async def checks(registry: "waypost.Registry", name: str) -> None:
+async def checks(registry: waypost.Registry, name: str) -> None:
     """List the health checks of the service NAME and their last output, worst status first.
 
     \b
@@ -239,7 +239,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
 
 @click.command("workers", short_help="List the declared workers, with their replicas.")
 @client_command("list the workers")
-async def list_workers(registry: "waypost.Registry") -> None:
+async def list_workers(registry: waypost.Registry) -> None:
     """List the workers that 'waypost apply' has declared, with their states and replicas.
 
     A replica counts while it runs under 'waypost run --file'. The versions and the hosts are those
@@ -268,7 +268,7 @@ async def list_workers(registry: "waypost.Registry") -> None:
 
 @click.command("jobs", short_help="List the declared jobs, with their latest runs.")
 @client_command("list the jobs")
-async def list_jobs(registry: "waypost.Registry") -> None:
+async def list_jobs(registry: waypost.Registry) -> None:
     """List the jobs that 'waypost apply' has declared, each with its latest run that has ended.
 
     A run is recorded if it uses 'waypost run --file'.
@@ -293,7 +293,7 @@ async def list_jobs(registry: "waypost.Registry") -> None:
     )
 
 
-async def _programs_of_kind(registry: "waypost.Registry", kind: str) -> list[ProgramHealth]:
+async def _programs_of_kind(registry: waypost.Registry, kind: str) -> list[ProgramHealth]:
     programs = await core_of(registry).programs()
     return [
         program
@@ -327,12 +327,12 @@ def _latest_cells(job: ProgramHealth) -> tuple[str, str, str, str]:
     return output.time_text(run.time_ms), code, run.version or "-", run.host
 
 
-def _program_notes(registry: "waypost.Registry", programs: list[ProgramHealth]) -> list[str]:
+def _program_notes(registry: waypost.Registry, programs: list[ProgramHealth]) -> list[str]:
     reasons = [f"{program.name}: {program.why}" for program in programs if program.why]
     return reasons + namespace_notes(registry)
 
 
-def _no_programs_text(registry: "waypost.Registry", table: str) -> str:
+def _no_programs_text(registry: waypost.Registry, table: str) -> str:
     text = f"No {table} are declared. Add [{table}.NAME] to a file, and run 'waypost apply'."
     return " ".join((text, *namespace_notes(registry)))
 
@@ -351,7 +351,7 @@ def _no_programs_text(registry: "waypost.Registry", table: str) -> str:
     help="List at most this many services, instances and keys each.",
 )
 @client_command("search for {text!r}")
-async def list_matches(registry: "waypost.Registry", text: str, limit: int) -> None:
+async def list_matches(registry: waypost.Registry, text: str, limit: int) -> None:
     """List the services, instances and keys that contain TEXT, exact matches first.
 
     The search covers the names of services and keys, and the ids, addresses (HOST:PORT) and tags of

@@ -177,7 +177,7 @@ class _LazyCommands(click.Group):
                 [(topic.ljust(width), ", ".join(group)) for topic, group in _MORE_COMMANDS.items()]
             )
 
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete an option or the name of a subcommand, without importing any."""
         from click.shell_completion import CompletionItem
 
@@ -327,7 +327,7 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
     except OSError as error:
         warn(_format_os_error(error))
         return exits.FILE_FAILED
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         return exits.INTERRUPTED
 
 

@@ -95,7 +95,7 @@ def print_event(words: str, event: str, **details: object) -> None:
 def print_list(
     as_json: object,
     headings: Sequence[str],
-    rows: "Iterable[Sequence[str | Text]]",
+    rows: Iterable[Sequence[str | Text]],
     *notes: str,
     if_empty: str,
 ) -> None:
@@ -131,9 +131,7 @@ def print_instances(
     print_table(headings, cells, note)
 
 
-def print_table(
-    headings: Sequence[str], rows: "Iterable[Sequence[str | Text]]", *notes: str
-) -> None:
+def print_table(headings: Sequence[str], rows: Iterable[Sequence[str | Text]], *notes: str) -> None:
     """Print a table, followed by one line for each note.
 
     Values are never truncated. If the terminal is too narrow for a table, each row is printed as a
@@ -146,7 +144,7 @@ def print_table(
         _write("\n".join(batch))
 
 
-def print_line(*cells: "str | Text") -> None:
+def print_line(*cells: str | Text) -> None:
     """Print the non-empty cells on one line."""
     from waypost._cli.tables import painted
 
@@ -168,7 +166,7 @@ def print_warning(unready_reason: str) -> None:
         click.secho(visible(unready_reason), fg="red", bold=True)
 
 
-def styled(text: str, style: str) -> "Text":
+def styled(text: str, style: str) -> Text:
     """Return a styled ``rich.text.Text`` object, with control characters escaped."""
     from rich.text import Text
 
@@ -183,17 +181,17 @@ def reason_text(view: InstanceView) -> str:
     return f"{silence}; {view.why}" if view.why else silence
 
 
-def health_text(record: Record) -> "Text":
+def health_text(record: Record) -> Text:
     """Return an instance's health as colored text, adding "(suspect)" for a suspect instance."""
     text = status_text(record.health)
     return text.append(" (suspect)", "red") if record.suspect else text
 
 
-def status_text(status: Health | CheckStatus) -> "Text":
+def status_text(status: Health | CheckStatus) -> Text:
     return styled(status, _STYLES[status])
 
 
-def state_text(state: ServiceState) -> "Text":
+def state_text(state: ServiceState) -> Text:
     return styled(state, _STATE_STYLES[state])
 
 
@@ -244,7 +242,7 @@ def confirmation_text(watchers: int, unseen: int, unreached: tuple[str, ...]) ->
     return confirmed if watchers else "with no watchers to wait for"
 
 
-def route_text(route: "FailingRoute") -> str:
+def route_text(route: FailingRoute) -> str:
     """Describe a failing route, with its statuses, its instances and its time."""
     first = time_text(route.first_ms)
     last = time_text(route.last_ms)
@@ -273,7 +271,7 @@ def time_text(at_ms: int) -> str:
     return time.strftime("%T" if is_today else "%F %T", at)
 
 
-def _instance_row(record: Record, roles: Mapping[InstanceKey, Role]) -> "list[str | Text]":
+def _instance_row(record: Record, roles: Mapping[InstanceKey, Role]) -> list[str | Text]:
     view = instance_view(record)
     meta = [
         f"{key}={value}" for key, value in view.meta.items() if key not in (SITE_KEY, AS_OF_KEY)

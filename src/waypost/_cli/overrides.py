@@ -40,7 +40,7 @@ _REMOVE: Final = "override --remove"
 )
 @client_command("change the override of {name}/{instance_id}")
 async def change_override(
-    registry: "waypost.Registry",
+    registry: waypost.Registry,
     name: str,
     instance_id: str,
     weight: float | None,
@@ -71,7 +71,7 @@ async def change_override(
 @click.command("overrides", short_help="List the drains, weights and metadata set by operators.")
 @click.argument("name", default="")
 @client_command("list the overrides")
-async def list_overrides(registry: "waypost.Registry", name: str) -> None:
+async def list_overrides(registry: waypost.Registry, name: str) -> None:
     """List the drains, weights and metadata that operators have set for NAME, or for all services.
 
     The list includes drained hosts, and instances that are not registered at the moment.
@@ -89,7 +89,7 @@ async def list_overrides(registry: "waypost.Registry", name: str) -> None:
         warn("The list was too long and is incomplete. List the overrides of one service.")
 
 
-def hosts_in_namespace(registry: "waypost.Registry", drains: list[HostDrain]) -> list[HostDrain]:
+def hosts_in_namespace(registry: waypost.Registry, drains: list[HostDrain]) -> list[HostDrain]:
     """Return the drains that affect the default namespace, or all if there is none."""
     namespace = core_of(registry).namespace.name
     if not namespace:

@@ -65,7 +65,7 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     from waypost._os import signals
     from waypost._os.systemd import notify_systemd
 
-    async def wait_for_stop(server: "Proxy", listeners: Sequence[Upstream]) -> None:
+    async def wait_for_stop(server: Proxy, listeners: Sequence[Upstream]) -> None:
         signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())
         for listener in listeners:
             print_event(
@@ -109,7 +109,7 @@ def announcement(upstream: Upstream) -> str:
 @contextmanager
 def serving(
     upstreams: Sequence[Upstream], name: str, options: Mapping[str, Any]
-) -> Generator["Proxy"]:
+) -> Generator[Proxy]:
     """Run the proxy with the options of the current command, as the caller ``name``."""
     from waypost._calls import access_log
     from waypost._calls.balancer import Balancer

@@ -44,7 +44,7 @@ _AGE_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000}
 @click.command()
 @click.argument("application", default="")
 @client_command("list the deployed programs", has_namespace=False)
-async def ps(registry: "waypost.Registry", application: str) -> None:
+async def ps(registry: waypost.Registry, application: str) -> None:
     """Show the deployed programs of APPLICATION, or of all applications, by machine.
 
     Each row compares what 'waypost deploy' has recorded with what runs. The folder is that of the
@@ -101,7 +101,7 @@ def _print_application(application: ApplicationHealth) -> None:
         output.echo("It has no deployed programs.")
 
 
-def _row_of(placement: PlacementHealth) -> "list[str | Text]":
+def _row_of(placement: PlacementHealth) -> list[str | Text]:
     count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
     is_crashing = placement.is_crashing and placement.state == "unhealthy"
     state: str = "crashing" if is_crashing else placement.state

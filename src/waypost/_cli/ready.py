@@ -47,7 +47,7 @@ _EXIT_CODES: Final[dict[ReadyState, int]] = {
 )
 @client_command("get the readiness of {name}")
 async def ready(
-    registry: "waypost.Registry", name: str, version: str, instance: str, timeout: float
+    registry: waypost.Registry, name: str, version: str, instance: str, timeout: float
 ) -> int:
     """Wait until an instance of the service NAME is healthy and its version is accepted.
 
@@ -90,7 +90,7 @@ async def ready(
                 return _EXIT_CODES[state]
 
 
-async def _show(registry: "waypost.Registry", name: str, status: ReadyStatus) -> None:
+async def _show(registry: waypost.Registry, name: str, status: ReadyStatus) -> None:
     if status.state in ("unhealthy", "canary", "rejected"):
         service = command_argument(await core_of(registry).full_name(name))
         status = replace(status, why=f"{status.why} See 'waypost describe {service}'.")

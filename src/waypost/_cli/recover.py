@@ -82,7 +82,7 @@ def _confirm(question: str) -> bool:
     return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
-def _row(survivor: "Survivor") -> list[str]:
+def _row(survivor: Survivor) -> list[str]:
     directory = survivor.findings.directory
     # `whole` is the state with the uncommitted entries applied too, if there are any. `contents` is
     # the state after the committed entries only.
@@ -103,7 +103,7 @@ def _row(survivor: "Survivor") -> list[str]:
     ]
 
 
-def _warnings(recovery: "Recovery") -> list[str]:
+def _warnings(recovery: Recovery) -> list[str]:
     """Return the lines that tell the operator which writes the recovery keeps or loses."""
     last = recovery.last
     committed = recovery.known_committed
@@ -137,7 +137,7 @@ def _warnings(recovery: "Recovery") -> list[str]:
     return lines
 
 
-def _as_json(recovery: "Recovery", written: bool) -> dict[str, object]:
+def _as_json(recovery: Recovery, written: bool) -> dict[str, object]:
     return {
         "written": written,
         "needed": recovery.is_needed,

@@ -47,7 +47,7 @@ from waypost.model import AS_OF_KEY, HEALTHS, Record, is_resolvable
 @click.option("--version", default="", help="Only show this version, even if it gets no calls.")
 @client_command("resolve {name!r}")
 async def resolve(
-    registry: "waypost.Registry",
+    registry: waypost.Registry,
     name: str,
     one: bool,
     meta: tuple[tuple[str, str], ...],
@@ -117,14 +117,14 @@ def _is_from_unreachable_site(record: Record) -> bool:
     return AS_OF_KEY in record.instance.meta
 
 
-async def _rule_of(registry: "waypost.Registry", name: str) -> RoutingRule | None:
+async def _rule_of(registry: waypost.Registry, name: str) -> RoutingRule | None:
     """Return the service's routing rule from a watch, which also caches it for an outage."""
     service = core_of(registry).service(name, DEFAULT_POLICY)
     await service.ready()
     return service.live_view.rule
 
 
-async def _explain_none(registry: "waypost.Registry", name: str) -> None:
+async def _explain_none(registry: waypost.Registry, name: str) -> None:
     """Raise an error that explains why the result is empty."""
     registered = (await registry.resolve(name, health="any")).records
     if not registered:

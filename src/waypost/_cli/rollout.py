@@ -115,7 +115,7 @@ _plan_options: Final = with_options(
 @click.option("--no-wait", is_flag=True, help="Exit as soon as the rollout has started.")
 @client_command("roll out {name}")
 async def start(
-    registry: "waypost.Registry", name: str, version: str, no_wait: bool, **plan: Any
+    registry: waypost.Registry, name: str, version: str, no_wait: bool, **plan: Any
 ) -> int:
     """Make a version of the service NAME a canary, and wait for the verdict.
 
@@ -157,7 +157,7 @@ async def start(
 @click.argument("name")
 @click.option("--wait", is_flag=True, help="Follow the rollout until it ends.")
 @client_command("get the rollout of {name}")
-async def status(registry: "waypost.Registry", name: str, wait: bool) -> int:
+async def status(registry: waypost.Registry, name: str, wait: bool) -> int:
     """Show the latest rollout of the service NAME.
 
     \b
@@ -169,7 +169,7 @@ async def status(registry: "waypost.Registry", name: str, wait: bool) -> int:
 
 @click.command("rollouts", short_help="List the latest rollout of each service.")
 @client_command("list the rollouts")
-async def list_rollouts(registry: "waypost.Registry") -> None:
+async def list_rollouts(registry: waypost.Registry) -> None:
     """List the latest rollout of each service, beginning with the active ones."""
     listed = await registry.rollouts()
     listed = replace(listed, rollouts=in_namespace(registry, listed.rollouts))
@@ -183,7 +183,7 @@ async def list_rollouts(registry: "waypost.Registry") -> None:
 @rollout.command()
 @click.argument("name")
 @client_command("pause the rollout of {name}")
-async def pause(registry: "waypost.Registry", name: str) -> None:
+async def pause(registry: waypost.Registry, name: str) -> None:
     """Stay at the current step. A fault still rejects the version."""
     _Display().finish(await registry.pause_rollout(name))
 
@@ -191,7 +191,7 @@ async def pause(registry: "waypost.Registry", name: str) -> None:
 @rollout.command()
 @click.argument("name")
 @client_command("resume the rollout of {name}")
-async def resume(registry: "waypost.Registry", name: str) -> None:
+async def resume(registry: waypost.Registry, name: str) -> None:
     """Continue a paused rollout, and hold its step again."""
     _Display().finish(await registry.resume_rollout(name))
 
@@ -199,7 +199,7 @@ async def resume(registry: "waypost.Registry", name: str) -> None:
 @rollout.command()
 @click.argument("name")
 @client_command("abort the rollout of {name}")
-async def abort(registry: "waypost.Registry", name: str) -> None:
+async def abort(registry: waypost.Registry, name: str) -> None:
     """Reject the canary, and return its calls to the old version."""
     _Display().finish(await registry.abort_rollout(name))
 
@@ -208,7 +208,7 @@ async def abort(registry: "waypost.Registry", name: str) -> None:
 @click.argument("name")
 @click.argument("version", default="")
 @client_command("promote a version of {name}")
-async def promote(registry: "waypost.Registry", name: str, version: str) -> None:
+async def promote(registry: waypost.Registry, name: str, version: str) -> None:
     """Accept a version at once, even if it was rejected or has not started.
 
     VERSION defaults to that of the latest rollout of the service NAME, unless it was rejected.
@@ -287,7 +287,7 @@ class _Display:
                 self.warn(message)
 
 
-async def _show(registry: "waypost.Registry", current: RolloutStatus, *, follows: bool) -> int:
+async def _show(registry: waypost.Registry, current: RolloutStatus, *, follows: bool) -> int:
     """Print a status, or its updates until the rollout ends. Return the exit code."""
     display = _Display()
     if follows:
@@ -338,7 +338,7 @@ def _reason(current: RolloutStatus) -> str:
     return " ".join(parts)
 
 
-def _row(current: RolloutStatus) -> "list[str | Text]":
+def _row(current: RolloutStatus) -> list[str | Text]:
     note = current.warning or current.waiting
     if not note and current.state != "completed":
         note = current.why
@@ -356,7 +356,7 @@ def _row(current: RolloutStatus) -> "list[str | Text]":
     ]
 
 
-def _render(current: RolloutStatus) -> "RenderableType":
+def _render(current: RolloutStatus) -> RenderableType:
     """Lay out a status for a terminal: title, progress, figures of the versions, and reason."""
     from rich.console import Group
     from rich.table import Table
@@ -395,7 +395,7 @@ def _render(current: RolloutStatus) -> "RenderableType":
     return Group(*lines)
 
 
-def _steps_text(current: RolloutStatus, color: str) -> "Text":
+def _steps_text(current: RolloutStatus, color: str) -> Text:
     texts: list[Text] = []
     for index, step in enumerate(current.steps):
         text = f"{step:g}%"

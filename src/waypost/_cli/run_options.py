@@ -50,7 +50,7 @@ class _ClickType(_ParamType):
         ctx: click.Context,  # noqa: ARG002
         param: click.Parameter,  # noqa: ARG002
         incomplete: str,
-    ) -> "list[CompletionItem]":
+    ) -> list[CompletionItem]:
         from click.shell_completion import CompletionItem
 
         words = self._type.choices

@@ -218,7 +218,7 @@ def restore(
     return exits.OK
 
 
-def _copies_of_records() -> "list[ApplicationRecord]":
+def _copies_of_records() -> list[ApplicationRecord]:
     """Return the records that deploys have left on this machine. A restore works without them."""
     from waypost._deploy.state import stored_copies
 
@@ -232,7 +232,7 @@ def _copies_of_records() -> "list[ApplicationRecord]":
         return []
 
 
-def _is_damaged(directory: "DirectoryContents") -> bool:
+def _is_damaged(directory: DirectoryContents) -> bool:
     if directory.contents is None or directory.is_suspect:
         return True
     if directory.unreadable or directory.failed_entry:
@@ -240,7 +240,7 @@ def _is_damaged(directory: "DirectoryContents") -> bool:
     return any(file.damage for file in directory.snapshots)
 
 
-def _print_directory(found: "DirectoryContents") -> None:
+def _print_directory(found: DirectoryContents) -> None:
     # A peer may have announced a newer epoch, which this node has not started yet.
     pending_epoch = found.left
     rows = [
@@ -275,7 +275,7 @@ def _print_directory(found: "DirectoryContents") -> None:
     output.print_table(("", found.path), rows, *notes)
 
 
-def _snapshot_rows(found: "SnapshotFile", contents: "Contents | None") -> list[tuple[str, str]]:
+def _snapshot_rows(found: SnapshotFile, contents: Contents | None) -> list[tuple[str, str]]:
     size = ("size", output.size_text(found.bytes))
     if found.damage:
         return [size, ("damage", found.damage)]
@@ -289,7 +289,7 @@ def _snapshot_rows(found: "SnapshotFile", contents: "Contents | None") -> list[t
     ]
 
 
-def _epoch_rows(title: str, epoch: "EpochReport | None") -> list[tuple[str, str]]:
+def _epoch_rows(title: str, epoch: EpochReport | None) -> list[tuple[str, str]]:
     if epoch is None:
         return []
     members = " ".join(
@@ -301,13 +301,13 @@ def _epoch_rows(title: str, epoch: "EpochReport | None") -> list[tuple[str, str]
     ]
 
 
-def _contents_rows(title: str, contents: "Contents | None") -> list[tuple[str, str]]:
+def _contents_rows(title: str, contents: Contents | None) -> list[tuple[str, str]]:
     if contents is None:
         return [(title, "unreadable")]
     return [(title, _contents_text(contents)), ("digest", contents.digest)]
 
 
-def _contents_text(contents: "Contents") -> str:
+def _contents_text(contents: Contents) -> str:
     """List the counts of a registry's contents. The rarer kinds are omitted if there are none."""
     usual = {
         "service": contents.services,

@@ -55,7 +55,7 @@ def _action(arguments: dict[str, Any]) -> str:
 )
 @client_command(_action)
 async def split(
-    registry: "waypost.Registry",
+    registry: waypost.Registry,
     name: str,
     shares: tuple[tuple[str, float], ...],
     remove: bool,
@@ -89,7 +89,7 @@ async def split(
 
 @click.command("splits")
 @client_command("list the splits")
-async def list_splits(registry: "waypost.Registry") -> None:
+async def list_splits(registry: waypost.Registry) -> None:
     """List the splits of all services."""
     listed = await registry.splits()
     listed = msgspec.structs.replace(listed, splits=in_namespace(registry, listed.splits))
@@ -99,7 +99,7 @@ async def list_splits(registry: "waypost.Registry") -> None:
         warn("The list was too long and is incomplete. Show the split of one service.")
 
 
-async def _show(registry: "waypost.Registry", name: str) -> None:
+async def _show(registry: waypost.Registry, name: str) -> None:
     splits = (await registry.splits(name)).splits
     shown = splits[0] if splits else split_of(await core_of(registry).full_name(name), None)
     records = await _records_of(registry, name)
@@ -127,7 +127,7 @@ async def _show(registry: "waypost.Registry", name: str) -> None:
         warn(f"The service {name!r} has no instances.{did_you_mean(name, names)}")
 
 
-async def _records_of(registry: "waypost.Registry", name: str) -> Sequence[Record]:
+async def _records_of(registry: waypost.Registry, name: str) -> Sequence[Record]:
     try:
         return (await registry.resolve(name, health="any")).records
     except MissingSites:

@@ -24,7 +24,7 @@ _ROUTES_S: Final = 2.0
 @click.command()
 @click.option("--details", is_flag=True, help="Also show the node's version, ports and counters.")
 @client_command("get the status", has_namespace=False)
-async def status(registry: "waypost.Registry", details: bool) -> int:
+async def status(registry: waypost.Registry, details: bool) -> int:
     """Show the problems of the registry and its services, followed by a summary of the node.
 
     The most severe problems come first, with the routes that fail most if the token may operate

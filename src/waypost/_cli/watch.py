@@ -63,7 +63,7 @@ async def _watch(server: str, namespace: str | None, service: str) -> int:
             await asyncio.wait(running)
 
 
-async def _follow(registry: "waypost.Registry", service: str) -> int:
+async def _follow(registry: waypost.Registry, service: str) -> int:
     """Print the initial state and all later changes until the watch ends."""
 
     def shown(changes: list[WatchEvent]) -> list[WatchEvent]:
@@ -94,7 +94,7 @@ async def _follow(registry: "waypost.Registry", service: str) -> int:
     return exits.OK
 
 
-def _when_pipe_closed() -> "asyncio.Future[int]":
+def _when_pipe_closed() -> asyncio.Future[int]:
     """Return a future that resolves to an exit code when the reader closes the stdout pipe.
 
     Without this future, ``waypost watch | head -1`` would keep running until the next change.
@@ -116,7 +116,7 @@ def _when_pipe_closed() -> "asyncio.Future[int]":
     return pipe_closed
 
 
-def _print_snapshot(service: str, watch: "waypost.Watch", events: list[WatchEvent]) -> None:
+def _print_snapshot(service: str, watch: waypost.Watch, events: list[WatchEvent]) -> None:
     events = sorted(events, key=_key)
     if not output.is_for_people():
         output.print_json(

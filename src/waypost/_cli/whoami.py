@@ -21,7 +21,7 @@ _NEVER_EXPIRES: Final = -1
 
 @click.command()
 @client_command("get the identity")
-async def whoami(registry: "waypost.Registry") -> int:
+async def whoami(registry: waypost.Registry) -> int:
     """Show the identity, permissions and default namespace that apply to this shell.
 
     If the registry refuses the token or is unreachable, the command still shows the local settings.

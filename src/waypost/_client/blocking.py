@@ -147,7 +147,7 @@ class BlockingService(_Recreated[LiveService]):
         service = self._ready()
         return service.pool.pick(service.key_for(key)).instance
 
-    def call(self, *, key: AffinityKey | None = None) -> "BlockingCall":
+    def call(self, *, key: AffinityKey | None = None) -> BlockingCall:
         """Pick an instance for a ``with`` block, and record the outcome for load balancing.
 
         The duration of the block counts as the response time, and an exception counts as a failure
@@ -326,7 +326,7 @@ class BlockingRegistry:
         health: Health = "passing",
         checks: Sequence[Check] | None = None,
         wait: float | None = None,
-    ) -> "BlockingRegistration":
+    ) -> BlockingRegistration:
         """Register an instance of a service, and keep it registered.
 
         This blocks until the registry has acknowledged the instance, or until the registration is

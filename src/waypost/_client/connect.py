@@ -24,7 +24,7 @@ def connect(
     connect_timeout: float = CONNECT_TIMEOUT_S,
     cache_dir: str | os.PathLike[str] | None = "auto",
     report_traffic: bool | None = None,
-) -> "Connector":
+) -> Connector:
     """Create a client for a registry.
 
     Use the result in ``async with`` to get a ``Registry``, or in ``with`` to get a

@@ -50,7 +50,7 @@ async def renewed(server: str, identity: str, stored: str) -> str:
     """
     try:
         token = parse_connection_string(stored).token
-    except (Invalid, Unauthenticated):
+    except Invalid, Unauthenticated:
         return ""
 
     request = AccessRequest("check-token", identity, sha256=sha256_of(token))

@@ -17,7 +17,7 @@ _POLL: Final = Backoff(base_ms=50, cap_ms=round(POLL_S * 1000))
 
 async def follow_readiness(
     core: ClientCore, request: ReadyRequest
-) -> AsyncGenerator[tuple[ReadyStatus, WaypostError | None], None]:
+) -> AsyncGenerator[tuple[ReadyStatus, WaypostError | None]]:
     """Yield each response until "ready". A failure yields "unreachable" and its error."""
     for polls in count(1):
         try:

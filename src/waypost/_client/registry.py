@@ -853,7 +853,7 @@ class Registry:
         """
         await self._core.close(drain)
 
-    async def __aenter__(self) -> "Registry":
+    async def __aenter__(self) -> Registry:
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:

@@ -21,7 +21,7 @@ async def follow(
     first: RolloutStatus,
     get_status: Callable[[str], Awaitable[RolloutStatus]],
     warn: Callable[[str], None],
-) -> AsyncGenerator[RolloutStatus, None]:
+) -> AsyncGenerator[RolloutStatus]:
     """Yield a rollout's status every second, until it ends or only an operator can end it."""
     current = first
     heard_s = time.monotonic()

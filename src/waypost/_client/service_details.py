@@ -16,14 +16,14 @@ _NO_INCARNATION: Final = 2**53 - 1
 """An incarnation that no instance has, so that forgetting a crash cannot remove a new instance."""
 
 
-async def details_of(registry: "waypost.Registry", name: str) -> ServiceDetails:
+async def details_of(registry: waypost.Registry, name: str) -> ServiceDetails:
     """Return a service's state, including the effect of this client's earlier writes."""
     core = core_of(registry)
     body = await core.inspect(Inspect("service", name, min_revision=core.channel.seen))
     return msgspec.json.decode(body, type=ServiceDetails)
 
 
-async def forget_crash(registry: "waypost.Registry", name: str, crashed_id: str) -> None:
+async def forget_crash(registry: waypost.Registry, name: str, crashed_id: str) -> None:
     """End the error that a service has because its last instance has crashed."""
     # The registry forgets the crash, although it refuses to remove the unknown instance.
     with suppress(UnknownService, UnknownInstance):

@@ -202,7 +202,7 @@ def _answer_greeting(connection: Connection, greeting: bytes) -> bool:
     return True
 
 
-def _failed_start(target: str, process: "subprocess.Popen[bytes]", advice: str) -> Lost:
+def _failed_start(target: str, process: subprocess.Popen[bytes], advice: str) -> Lost:
     """Return the error for a process that has ended without a greeting."""
     with suppress(subprocess.TimeoutExpired):
         process.wait(_SSH_EXIT_S)

@@ -112,7 +112,7 @@ class Tree:
     def _lstat(self, path: bytes) -> os.stat_result | None:
         try:
             return os.lstat(self.prefix + path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
 

@@ -159,7 +159,7 @@ def owner_of(path: Path) -> str:
 
     try:
         return path.owner()
-    except (FileNotFoundError, KeyError):
+    except FileNotFoundError, KeyError:
         return ""
 
 

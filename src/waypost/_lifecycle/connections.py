@@ -181,7 +181,7 @@ def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | N
     try:
         for family in (socket.AF_INET, socket.AF_INET6):
             sockets += _read(family, listening.port, states)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
 
     # Other programs may listen on the same port at other addresses.

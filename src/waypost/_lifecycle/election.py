@@ -51,7 +51,7 @@ A server signals all of its workers in quick succession, so half a second is eno
 
 _members_lock: Final = OsLock()
 """Protects ``_elections``, and the members of each election."""
-_elections: Final[dict[tuple[object, ...], "Election"]] = {}
+_elections: Final[dict[tuple[object, ...], Election]] = {}
 """The elections of this process, by the name, registry, address and id of their instance."""
 
 
@@ -87,7 +87,7 @@ class EmbeddedRegistrar(Events):
         self._task = asyncio.create_task(self._run())
 
     @staticmethod
-    def start(settings: InstanceSettings, workers: Workers) -> "EmbeddedRegistrar":
+    def start(settings: InstanceSettings, workers: Workers) -> EmbeddedRegistrar:
         return open_client(lambda client_loop: EmbeddedRegistrar(client_loop, settings, workers))
 
     async def _run(self) -> None:
@@ -168,7 +168,7 @@ class Election:
         self.has_ended = Flag()
 
     @staticmethod
-    def join(member: object, settings: InstanceSettings, listening: Listening) -> "Election":
+    def join(member: object, settings: InstanceSettings, listening: Listening) -> Election:
         """Add a member to the election for the instance at an address, and return that election."""
         host, port = settings.advertised(listening)
         key = settings.name, settings.get("registry"), host, port, settings.get("id")

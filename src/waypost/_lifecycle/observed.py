@@ -68,7 +68,7 @@ class Worker(asyncio.Protocol):
 
     state: State
 
-    def __init__(self, server: "ObservedServer", secret: str) -> None:
+    def __init__(self, server: ObservedServer, secret: str) -> None:
         self._server = server
         self._secret = secret
         self._buffer = b""
@@ -504,7 +504,7 @@ class ObservedServer(Server):
         response = connection.start_request(wire.LOAD, wire.encode(load))
         response.add_done_callback(self._set_load_interval)
 
-    def _set_load_interval(self, response: "asyncio.Future[bytes]") -> None:
+    def _set_load_interval(self, response: asyncio.Future[bytes]) -> None:
         """Read the response to a load report, which is the milliseconds until the next one."""
         if not response.cancelled() and response.exception() is None:
             self._load_interval_s = wire.decode_number(response.result()) / 1000

@@ -50,7 +50,7 @@ class ReadyPort:
     @staticmethod
     def open(
         port: int, why_unready: WhyUnready, listener: socket.socket | None = None
-    ) -> "ReadyPort":
+    ) -> ReadyPort:
         """Add an instance to a port, for which a socket may exist. Raises ``Invalid`` if in use."""
         if port not in _open:
             _open[port] = ReadyPort(listener or open_ready_port(port))

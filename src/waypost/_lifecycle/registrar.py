@@ -240,7 +240,7 @@ class Registrar:
 
         try:
             self.registration = await request.start()
-        except (Unavailable, Denied):
+        except Unavailable, Denied:
             # The client does not retry the registration of a permanent instance. Forget the
             # settings, so that the next update retries it, unless the user has set "wait".
             if "wait" not in arguments:

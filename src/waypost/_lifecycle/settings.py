@@ -100,7 +100,7 @@ class InstanceSettings(NamedTuple):
     def get(self, key: str, default: Any = None) -> Any:
         return self.options.get(key, self.variables.get(key, default))
 
-    def with_hook(self, hook: "InstanceSettings") -> "InstanceSettings":
+    def with_hook(self, hook: InstanceSettings) -> InstanceSettings:
         """Combine these settings, which are the registrar's, with those of a hook.
 
         The hook's settings win, except for the options "port" and "ready_port", and for $WAYPOST.

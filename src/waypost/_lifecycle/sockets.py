@@ -89,7 +89,7 @@ class Listening(NamedTuple):
         return not self.port or is_loopback(self.host)
 
     @staticmethod
-    def at(name: Any, is_tls: bool = False) -> "Listening":
+    def at(name: Any, is_tls: bool = False) -> Listening:
         """Create a ``Listening`` from a socket address in the format of ``getsockname``."""
         if isinstance(name, str | bytes | int) or not name[1]:
             return Listening(host="", port=0)  # A Unix socket has no port.

@@ -105,7 +105,7 @@ class HookedService:
             return host == self.socket.host
         return may_be_local(host)
 
-    def may_share_server(self, other: "HookedService", port: int) -> bool:
+    def may_share_server(self, other: HookedService, port: int) -> bool:
         """Return True if the other hook may serve a call for ``port`` that has reached this one."""
         if other.port not in (None, port):
             return False
@@ -137,7 +137,7 @@ def rejected_target(name: str, targets: str, local_port: object) -> str:
         service = validate_service(unquote(quoted_service))
         own_service = validate_service(name)
         port = int(port_text)
-    except (Invalid, ValueError):  # The header is not one of ours.
+    except Invalid, ValueError:  # The header is not one of ours.
         return ""
     if not (target.isascii() and target.isprintable()):
         return ""

@@ -98,7 +98,7 @@ class Connection(asyncio.Protocol, ABC):
         self.transport = cast("asyncio.Transport", transport)
         self.open_connections.add(self)
 
-    def replace(self, old: "Connection") -> None:
+    def replace(self, old: Connection) -> None:
         """Become the protocol of another connection's transport."""
         self.is_full = old.is_full
         self.is_reading = old.is_reading

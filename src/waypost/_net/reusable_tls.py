@@ -296,7 +296,7 @@ class _Use(asyncio.Transport):
         self.protocol = asyncio.Protocol()  # Break the reference cycle with the old protocol.
         protocol.connection_lost(error)
 
-    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if data and self._can_write and self._tls is not None:
             self._tls.write(HEADER.pack(len(data)) + data)
 

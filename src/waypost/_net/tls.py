@@ -216,7 +216,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
 
     # The transport for the inner protocol
 
-    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if not self._tcp.is_closing():
             self._tls.write(data)
             self._tcp.write(self._outgoing.read())

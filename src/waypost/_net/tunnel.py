@@ -26,7 +26,7 @@ class TunnelEnd(Connection):
         """The other end, to which input is written directly, or None to use ``Tunnel.copy``."""
 
     @staticmethod
-    def taking_over(old: Connection, unparsed: bytes) -> "TunnelEnd":
+    def taking_over(old: Connection, unparsed: bytes) -> TunnelEnd:
         """Return the end that replaces an HTTP connection as the protocol of its transport."""
         end = TunnelEnd(old.open_connections)
         end.input = unparsed

@@ -39,7 +39,7 @@ def raise_files_max() -> None:
     while wanted > soft:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        except (ValueError, OSError):
+        except ValueError, OSError:
             wanted //= 2
         else:
             return

@@ -271,11 +271,11 @@ class Supervision:
             return
 
 
-def send_signal(kill: "Callable[[int, int], None]", pid: int, number: int) -> None:
+def send_signal(kill: Callable[[int, int], None], pid: int, number: int) -> None:
     """Call ``os.kill`` or ``os.killpg``, and ignore a target that is gone or out of reach."""
     try:
         kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return
 
 

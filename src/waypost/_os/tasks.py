@@ -36,7 +36,7 @@ async def supervise(name: str, work: Callable[[], Awaitable[_T]]) -> _T:
         await asyncio.sleep(RESTART_S)
 
 
-async def cancel_and_wait(task: "asyncio.Task[Any]") -> None:
+async def cancel_and_wait(task: asyncio.Task[Any]) -> None:
     """Cancel a task and wait for it, discarding any exception that it raised."""
     task.cancel()
     await asyncio.wait([task])

@@ -208,7 +208,7 @@ def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = F
     return has_ended
 
 
-def run_in_thread(target: Callable[[], object], name: str) -> "asyncio.Future[None]":
+def run_in_thread(target: Callable[[], object], name: str) -> asyncio.Future[None]:
     """Run a function on a new daemon thread, and return a future of the running event loop."""
     import asyncio  # A WSGI worker imports this module, and does not need asyncio.
 

@@ -55,7 +55,7 @@ class Scripts:
             return await _wait_for_result(check, process)
 
 
-def _start_script(check: Check) -> "subprocess.Popen[bytes]":
+def _start_script(check: Check) -> subprocess.Popen[bytes]:
     # Don't use asyncio's subprocess API. With uvloop, that API calls fork, which blocks the event
     # loop for 40 ms in a 2 GiB process. Popen uses vfork, which takes about 0.3 ms.
     return subprocess.Popen(
@@ -69,7 +69,7 @@ def _start_script(check: Check) -> "subprocess.Popen[bytes]":
     )
 
 
-async def _wait_for_result(check: Check, process: "subprocess.Popen[bytes]") -> ProbeResult:
+async def _wait_for_result(check: Check, process: subprocess.Popen[bytes]) -> ProbeResult:
     name = check.args[0]
     timeout_s = check.probe_timeout_ms / 1000
     ended = _watch_exit(process)
@@ -105,7 +105,7 @@ async def _wait_for_result(check: Check, process: "subprocess.Popen[bytes]") -> 
     )
 
 
-def _watch_exit(process: "subprocess.Popen[bytes]") -> "asyncio.Future[None]":
+def _watch_exit(process: subprocess.Popen[bytes]) -> asyncio.Future[None]:
     """Return a future that completes when the process exits. A new thread waits for the exit."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()

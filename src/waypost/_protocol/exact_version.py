@@ -32,6 +32,6 @@ def commit_of(checkout: Path) -> str:
     command = ["git", "describe", "--always", "--abbrev=8", "--exclude=*", "--dirty=.dirty"]
     try:
         output = subprocess.check_output(command, cwd=checkout, stderr=subprocess.DEVNULL)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return output.decode().strip()

@@ -26,7 +26,7 @@ def parse_time(field: str, text: str, now: datetime) -> int:
     """
     try:
         return max(0, round(_unix_time(text, now) * 1000))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise Invalid(
             f"{text[:80]!r} is not a valid time. Use a format such as 2h, 02:50 or "
             "2026-12-24T02:50.",

@@ -111,7 +111,7 @@ def _with_safe_trailers(part: Part[_H]) -> Part[_H]:
 class Handler(Protocol):
     """Chooses the instances for the requests of a caller."""
 
-    def start(self, forwarder: "Forwarder") -> None:
+    def start(self, forwarder: Forwarder) -> None:
         """Start the call for a request, which must end with ``respond`` or ``refuse``."""
 
     def warn(self, error: ProxyError) -> None:
@@ -121,7 +121,7 @@ class Handler(Protocol):
 class Call(Protocol):
     """The attempts of one request."""
 
-    def on_result(self, attempt: "Attempt") -> None:
+    def on_result(self, attempt: Attempt) -> None:
         """Handle an attempt that has failed, or accept or abort one that has a response."""
 
     def cancel(self) -> None:
@@ -226,7 +226,7 @@ class Forwarder:
     def body(self) -> bytes:
         return b"".join(self._body)
 
-    def send(self, attempt: "Attempt") -> None:
+    def send(self, attempt: Attempt) -> None:
         """Start an attempt with all of the request that has arrived."""
         instance = attempt.instance
         self.attached = attempt
@@ -241,7 +241,7 @@ class Forwarder:
         """Stop passing the request to the attached attempt, because its stream has ended."""
         self.attached = None
 
-    def _upload(self, attempt: "Attempt", part: Part[Request]) -> None:
+    def _upload(self, attempt: Attempt, part: Part[Request]) -> None:
         if self.size > self.kept_bytes_max:
             self._body.clear()
         attempt.sent_s = monotonic()
@@ -268,7 +268,7 @@ class Forwarder:
             self._has_sent_continue = True
             self.awaits_continue = False
 
-    def respond(self, attempt: "Attempt") -> None:
+    def respond(self, attempt: Attempt) -> None:
         """End the call with the response of one of its attempts."""
         self.call = None
         self._has_response = True

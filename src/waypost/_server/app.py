@@ -449,7 +449,7 @@ class ServerThread:
         self._stopping: asyncio.Event
         self._thread = threading.Thread(target=self._run, name="waypost-registry", daemon=True)
 
-    def start(self) -> "ServerThread":
+    def start(self) -> ServerThread:
         """Start the server and block until it is listening. Reraise any error from startup."""
         self._thread.start()
         self._started.wait()
@@ -463,7 +463,7 @@ class ServerThread:
             self._loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join()
 
-    def submit(self, work: Coroutine[Any, Any, _T]) -> "Future[_T]":
+    def submit(self, work: Coroutine[Any, Any, _T]) -> Future[_T]:
         """Schedule a coroutine on the server's event loop and return a future for its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 

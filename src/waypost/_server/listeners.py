@@ -52,9 +52,9 @@ class ListenerContext(msgspec.Struct, frozen=True):
     """
     addresses: dict[str, str]
     """The ``host:port`` of each open port, by name."""
-    extensions: Mapping[str, "ExtensionListener"]
+    extensions: Mapping[str, ExtensionListener]
     """The listeners of the APIs that ``--with`` has enabled, by name."""
-    listeners: Sequence["Listener"]
+    listeners: Sequence[Listener]
     """The listeners that the server has started and not yet stopped."""
 
     @property
@@ -140,7 +140,7 @@ class ExtensionListener(Listener):
         """Receive the node and its features, before the node has caught up with its peers."""
         self.context = context
 
-    def http_api(self) -> "AnyApi":
+    def http_api(self) -> AnyApi:
         """Return the API for the extension's path on the HTTP port."""
         raise NotImplementedError
 
@@ -248,7 +248,7 @@ class DnsListener(Listener):
 class OperatorListener(Listener):
     """The listener for the operator's Unix socket in the data directory."""
 
-    def __init__(self, context: ListenerContext, http: "HttpServer | None") -> None:
+    def __init__(self, context: ListenerContext, http: HttpServer | None) -> None:
         from waypost._server.api.http_server.operators import OperatorServer
 
         self._config = context.config
@@ -334,7 +334,7 @@ def _disabled_message(name: str, config: ServerConfig) -> str:
     return f"The {extension.title} API is disabled. Start the nodes with '--with {switch}'."
 
 
-def _mounted_apis(context: ListenerContext) -> "dict[str, AnyApi]":
+def _mounted_apis(context: ListenerContext) -> dict[str, AnyApi]:
     """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
     from waypost._server.api.http_server.app import DisabledApi
 

@@ -32,7 +32,7 @@ The value matches the default termination grace period of Kubernetes.
 class Program(Protocol):
     """A handle to a running program."""
 
-    ended: "asyncio.Task[int]"
+    ended: asyncio.Task[int]
     """A task whose result is the exit status, or the negated number of the fatal signal."""
     why_killed: str
     """Why Waypost has killed the program, as a sentence without its subject, or "" if it has not.

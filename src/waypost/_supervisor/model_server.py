@@ -132,7 +132,7 @@ class ModelServer:
             return []
         return requests
 
-    async def _scrape(self, client: "httpx2.AsyncClient", is_starting: bool = False) -> _Reading:
+    async def _scrape(self, client: httpx2.AsyncClient, is_starting: bool = False) -> _Reading:
         """Read the metrics, and print any problem. During the start, print only a status 503."""
         import httpx2
 
@@ -181,7 +181,7 @@ def _response_problem(url: str, status: int, is_starting: bool) -> str:
     return f"Cannot read the load from {url} (status {status}). {fix}"
 
 
-def _client() -> "httpx2.AsyncClient":
+def _client() -> httpx2.AsyncClient:
     """Create an HTTP client that sends the first of the server's API keys, if there are any."""
     import httpx2  # The import is slow, and most programs have no metrics.
 

@@ -203,7 +203,7 @@ class ProxyThread:
     def start(self) -> None:
         threading.Thread(target=self._loop.run_forever, name="waypost inbound", daemon=True).start()
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> "asyncio.Future[_T]":
+    def run(self, work: Coroutine[Any, Any, _T]) -> asyncio.Future[_T]:
         """Run a coroutine on the proxy's thread, and return a future for its result."""
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 

@@ -110,7 +110,7 @@ def seconds_until_next_run(schedule: str) -> float | None:
             timeout=_ANALYZE_S,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
 
     elapse = _NEXT_ELAPSE.search(analysis.stdout)

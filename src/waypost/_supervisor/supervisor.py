@@ -188,7 +188,7 @@ def _start(
     directory: Path | None,
     mask: _Mask,
     outputs: Mapping[int, int],
-) -> "subprocess.Popen[bytes]":
+) -> subprocess.Popen[bytes]:
     """Start the program with the signal mask ``mask``."""
     # systemd sets these variables to the PID of the process that it has started, which is the
     # wrapper. The program obeys them only if they hold its own PID.

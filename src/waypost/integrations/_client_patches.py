@@ -39,7 +39,7 @@ def is_service(host: str | None) -> bool:
 
 
 @cache
-def balancer_for(registry: Any) -> "Balancer":
+def balancer_for(registry: Any) -> Balancer:
     """Return the balancer that all patched libraries share."""
     from waypost._calls.balancer import Balancer
 

@@ -38,9 +38,9 @@ _KEEP_ALIVE_CONNECTIONS: Final = 20
 
 
 class _Clients(NamedTuple):
-    keep_alive: "httpx2.Client"
-    no_keep_alive: "httpx2.Client"
-    other_hosts: "httpx2.Client"
+    keep_alive: httpx2.Client
+    no_keep_alive: httpx2.Client
+    other_hosts: httpx2.Client
 
 
 class HttpClients:
@@ -57,7 +57,7 @@ class HttpClients:
         self._secured: dict[tuple[str, bool], tuple[MutualTls, httpx2.Client]] = {}
         """The clients with mutual TLS and their contexts, by server name and use of keep-alive."""
 
-    def secured_client(self, context: MutualTls, *, keep_alive: bool) -> "httpx2.Client":
+    def secured_client(self, context: MutualTls, *, keep_alive: bool) -> httpx2.Client:
         """Return a client for the providers of one service that have mutual TLS.
 
         The URLs of these providers still begin with "http://". The client's transport for that
@@ -83,7 +83,7 @@ class HttpClients:
             self._secured[key] = (context, client)
             return client
 
-    def client(self, *, keep_alive: bool) -> "httpx2.Client":
+    def client(self, *, keep_alive: bool) -> httpx2.Client:
         """Return a thread-safe client that connects to providers directly, without a proxy."""
         clients = self._ensure_clients()
         return clients.keep_alive if keep_alive else clients.no_keep_alive
@@ -94,7 +94,7 @@ class HttpClients:
         timeout_class = type(default)  # This is ``httpx2.Timeout``, without an import per request.
         return timeout_class(options.get("timeout", default)).as_dict()
 
-    def client_for_other_hosts(self) -> "httpx2.Client":
+    def client_for_other_hosts(self) -> httpx2.Client:
         """Return a thread-safe client that uses the proxy settings of the environment."""
         return self._ensure_clients().other_hosts
 
@@ -129,7 +129,7 @@ class HttpClients:
             return self._clients
 
 
-def _plain_transport(context: DeferredContext, **options: Any) -> "httpx2.BaseTransport":
+def _plain_transport(context: DeferredContext, **options: Any) -> httpx2.BaseTransport:
     """Create a transport for the providers without mutual TLS."""
     import httpx2
 
@@ -139,7 +139,7 @@ def _plain_transport(context: DeferredContext, **options: Any) -> "httpx2.BaseTr
     return transport
 
 
-def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> "httpx2.BaseTransport":
+def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> httpx2.BaseTransport:
     """Create a transport that uses mutual TLS for the "http://" URLs of providers."""
     import httpx2
 
@@ -175,7 +175,7 @@ def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> "httpx2.Ba
     return Transport()
 
 
-def _clear_tls_name_of_redirect(request: "httpx2.Request") -> None:
+def _clear_tls_name_of_redirect(request: httpx2.Request) -> None:
     """Remove the service's TLS name from a redirect to another server."""
     provider_origin = request.extensions.get(PROVIDER_EXTENSION)
     if provider_origin not in (None, origin_of(str(request.url))):
@@ -298,7 +298,7 @@ class ProviderCall(SyncCall["httpx2.Response"]):
     def first(self) -> Step:
         return self._chosen
 
-    def send(self, endpoint: TrackedEndpoint) -> "httpx2.Response":
+    def send(self, endpoint: TrackedEndpoint) -> httpx2.Response:
         url = self._url
         if endpoint is not self._chosen:  # Move the path and query to the other provider's URL.
             base = url_of(endpoint.instance)

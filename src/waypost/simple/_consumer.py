@@ -55,7 +55,7 @@ class ServiceConsumer:
 
     def __init__(
         self,
-        name: "str | ServiceRegistry | None" = None,
+        name: str | ServiceRegistry | None = None,
         registry: ServiceRegistry | None = None,
         *,
         policy: PolicyName | PolicyFunction | None = None,
@@ -102,7 +102,7 @@ class ServiceConsumer:
 
     def get_service_url(
         self,
-        name: "str | ServiceRegistry | None" = None,
+        name: str | ServiceRegistry | None = None,
         registry: ServiceRegistry | None = None,
         *,
         key: AffinityKey | None = None,
@@ -168,7 +168,7 @@ class ServiceConsumer:
                 return
             self._chosen.popitem(last=False)
 
-    def start(self) -> "httpx2.Response":
+    def start(self) -> httpx2.Response:
         """Pick a provider of this consumer's service, and send it a GET request.
 
         Returns:
@@ -188,7 +188,7 @@ class ServiceConsumer:
 
     def call_service(
         self, url: str, method: str = "GET", **options: Unpack[RequestOptions]
-    ) -> "httpx2.Response":
+    ) -> httpx2.Response:
         """Send an HTTP request to a provider, and record the result for load balancing.
 
         If the provider is unreachable, the request goes to another provider of the service. An

@@ -269,7 +269,7 @@ class ServiceRegistry:
         self.close()
 
 
-def _start_embedded() -> "ServerThread":
+def _start_embedded() -> ServerThread:
     require_server()
     from waypost._server.app import ServerThread
     from waypost._server.config import ServerConfig

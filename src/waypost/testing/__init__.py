@@ -35,7 +35,7 @@ _HOMES = {"InstanceView": "waypost._protocol.json_views", "Provider": "waypost.t
 """The modules of the lazy names that are not defined in ``_registry``."""
 
 
-def registry() -> "RegistryContext":
+def registry() -> RegistryContext:
     """Create an in-memory registry for a test.
 
     Returns:

@@ -18,7 +18,7 @@ __all__ = ["waypost_async_registry", "waypost_registry"]
 @pytest.fixture
 def waypost_registry(
     monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
-) -> "Iterator[TemporaryRegistry]":
+) -> Iterator[TemporaryRegistry]:
     """Run an in-memory registry with a manual clock for one test.
 
     The fixture points ``$WAYPOST`` at the registry, and ``$XDG_CACHE_HOME`` at a temporary
@@ -55,7 +55,7 @@ def waypost_registry(
 # different ways, but a synchronous fixture works with both. The registry runs on its own thread, so
 # it does not need the test's event loop.
 @pytest.fixture
-def waypost_async_registry(waypost_registry: "TemporaryRegistry") -> "AsyncTemporaryRegistry":
+def waypost_async_registry(waypost_registry: TemporaryRegistry) -> AsyncTemporaryRegistry:
     """Provide the registry of ``waypost_registry`` to an asyncio test.
 
     Args:

@@ -157,7 +157,7 @@ async def empty_fleet(
             await replicas.start_registry()
             async with waypost.connect(replicas.address, cache_dir=None) as replicas.client:
                 yield replicas
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             print(replicas.log[-6_000:], file=sys.stderr)
             raise
         finally:

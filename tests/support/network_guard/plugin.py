@@ -43,7 +43,7 @@ def open_log(config: pytest.Config) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Report the attempts that the guard blocked during a test or its fixtures."""
     try:
         yield

@@ -212,7 +212,7 @@ async def listen(peer: Peer) -> None:
                 assert kind in KINDS
                 if kind == wire.FAULT:
                     assert wire.decode_fault(body).message
-    except (TimeoutError, EOFError, ConnectionError):
+    except TimeoutError, EOFError, ConnectionError:
         pass
 
 

@@ -17,9 +17,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has 
 
 
 @contextmanager
-def _running(
-    script: str, folder: Path
-) -> Generator[tuple["subprocess.Popen[bytes]", socket.socket]]:
+def _running(script: str, folder: Path) -> Generator[tuple[subprocess.Popen[bytes], socket.socket]]:
     """Yield ``waypost run`` with a shell script, and the journal's end of its output."""
     journal, output = socket.socketpair()
     journal.settimeout(TIMEOUT_S)

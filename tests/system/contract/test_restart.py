@@ -145,7 +145,7 @@ async def keep_writing(client: Registry, service: str, acknowledged: list[str]) 
         acknowledged.append(f"o{turn}")
 
 
-async def wait_for_writes(acknowledged: list[str], writing: "asyncio.Task[None]") -> None:
+async def wait_for_writes(acknowledged: list[str], writing: asyncio.Task[None]) -> None:
     """Wait until ten more writes are acknowledged."""
     target = len(acknowledged) + 10
     await wait_until(lambda: len(acknowledged) >= target or writing.done())

@@ -36,7 +36,7 @@ SHOP, WEB, BILLING = Consumer("shop", 120), Consumer("web", 70), Consumer("billi
 class Scenario(NamedTuple):
     """The programs, and a function that follows their rollout and checks its outcome."""
 
-    check: Callable[["Run"], None]
+    check: Callable[[Run], None]
     new: Version = CANARY
     old: Version = Version()
     consumers: tuple[Consumer, ...] = (SHOP, WEB, BILLING)

@@ -128,7 +128,7 @@ class SteadyLoad:
             await asyncio.sleep(1 / self._rate)
         await asyncio.gather(*in_flight)
 
-    async def _perform_random(self, client: "LoadClient", number: int) -> None:
+    async def _perform_random(self, client: LoadClient, number: int) -> None:
         rng = self._random
         draw = rng.random()
         service = f"svc-{number % SERVICES}"
@@ -145,7 +145,7 @@ class SteadyLoad:
 
     async def _perform(
         self,
-        client: "LoadClient",
+        client: LoadClient,
         kind: str,
         service: str,
         args: tuple[str, ...],

@@ -31,7 +31,7 @@ class WatchedWrites:
         self._is_stopped = False
         self._tasks: list[asyncio.Task[None]] = []
 
-    async def __aenter__(self) -> "WatchedWrites":
+    async def __aenter__(self) -> WatchedWrites:
         self._tasks = [asyncio.create_task(each) for each in (self._watch(), self._write())]
         await self._wait_for_changes(6)
         return self

@@ -31,7 +31,7 @@ class LatencyHarness:
         self.endpoints = tuple(TrackedEndpoint(record(f"i{i:05}")) for i in range(n))
         self.latency.replace(self.endpoints)
 
-    def after(self, ns: int) -> "LatencyHarness":
+    def after(self, ns: int) -> LatencyHarness:
         self.clock.now_ns += ns
         return self
 

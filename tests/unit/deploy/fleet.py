@@ -55,7 +55,7 @@ class Registry:
         record: The application's record.
     """
 
-    def __init__(self, fleet: "Fleet") -> None:
+    def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
         self.requests = dict[str, list[Any]]()
         self.failing = set[str]()
@@ -210,7 +210,7 @@ class Registry:
 class _TokenFile:
     """Stands for a file that only root could create."""
 
-    def __init__(self, fleet: "Fleet") -> None:
+    def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
 
     def __str__(self) -> str:
@@ -353,7 +353,7 @@ class Fleet:
                 deploy.describe()
                 return True
             return deploy.run()
-        except (_Killed, Lost):
+        except _Killed, Lost:
             return False
         finally:
             counts = self.counts.copy()

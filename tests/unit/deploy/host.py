@@ -49,7 +49,7 @@ class Host:
         token_file: The mode and the owner of /etc/waypost.token, or None if it does not exist.
     """
 
-    def __init__(self, fleet: "Fleet", name: str, *, has_node: bool) -> None:
+    def __init__(self, fleet: Fleet, name: str, *, has_node: bool) -> None:
         self.fleet = fleet
         self.name = name
         self.host_name = name
@@ -142,7 +142,7 @@ class Host:
     def set_id(self, text: str) -> None:
         (self.root / "etc/machine-id").write_text(f"{text}\n")
 
-    def become_copy_of(self, other: "Host") -> None:
+    def become_copy_of(self, other: Host) -> None:
         """Take another machine's disk, but keep the own name and id. Boot it afterward."""
         own_id = (self.root / "etc/machine-id").read_text()
         self.cut_power()

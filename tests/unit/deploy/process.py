@@ -48,7 +48,7 @@ class Process:
         confirmation: The one that it has read last.
     """
 
-    def __init__(self, fleet: "SupervisedFleet", host: "SupervisedHost", unit: str) -> None:
+    def __init__(self, fleet: SupervisedFleet, host: SupervisedHost, unit: str) -> None:
         self._fleet = fleet
         self.host = host
         self.replica = Replica(host.name, unit)

@@ -43,7 +43,7 @@ class SupervisedHost(Host):
         copied: The confirmations that came with another machine's disk.
     """
 
-    def __init__(self, fleet: "SupervisedFleet", name: str) -> None:
+    def __init__(self, fleet: SupervisedFleet, name: str) -> None:
         super().__init__(fleet, name, has_node=False)
         self._fleet = fleet
         self.private = self.private.with_name(source_in("shop", fleet.namespace))
@@ -87,7 +87,7 @@ class SupervisedHost(Host):
         self.has_node = bool(address)
         self.grants = None if address else _GRANTS
 
-    def become_new(self, name: str, original: "SupervisedHost | None", *, keeps_id: bool) -> None:
+    def become_new(self, name: str, original: SupervisedHost | None, *, keeps_id: bool) -> None:
         """Give the place to a new machine, with an empty disk or a copy of another one's."""
         self.serial = self._fleet.new_name()
         self.host_name = name
@@ -135,7 +135,7 @@ class SupervisedHost(Host):
 class SupervisedRegistry(Registry):
     """Knows only the programs that have registered, and keeps each token under its holder."""
 
-    def __init__(self, fleet: "SupervisedFleet") -> None:
+    def __init__(self, fleet: SupervisedFleet) -> None:
         super().__init__(fleet)
         self._supervised = fleet
         self.nodes = 5

@@ -141,7 +141,7 @@ class Team:
             with Shipment(machines, project, fleet, options, is_rollback=rollback) as shipped:
                 planned = shipped.prepare()
                 return options.is_dry or shipped.run(planned)
-        except (_Killed, Lost):
+        except _Killed, Lost:
             return False
         finally:
             fleet.kill_at = -1

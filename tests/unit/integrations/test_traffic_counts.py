@@ -33,7 +33,7 @@ class AttemptCounter:
         service.traffic.reporter = self
 
     @classmethod
-    def of(cls, balancer: waypost.Balancer) -> "AttemptCounter":
+    def of(cls, balancer: waypost.Balancer) -> AttemptCounter:
         route = balancer._router.route_to("orders")
         assert route is not None
         return cls(route.service)

@@ -43,7 +43,7 @@ class Side:
     has_error: bool = False
 
     @staticmethod
-    def generate(rng: Random) -> "Side":
+    def generate(rng: Random) -> Side:
         endings: list[Ending] = ["half-close", "close", "close early", "reset"]
         # Some of the data looks like frames.
         filler = rng.choice((b"", bytes(4), b"\xff" * 4))
@@ -90,7 +90,7 @@ class Side:
         except OSError:
             self.has_error = True
 
-    def check(self, other: "Side", *, was_revoked: bool) -> None:
+    def check(self, other: Side, *, was_revoked: bool) -> None:
         assert other.output.startswith(self.input), "A byte is wrong."
         if self.is_graceful and other.is_graceful and not was_revoked:
             assert (self.input == other.output, self.has_error) == (True, False)

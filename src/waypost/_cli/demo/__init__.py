@@ -69,7 +69,7 @@ def console() -> int:
     return run_demo(run_playground)
 
 
-def run_demo(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:
+def run_demo(run_scenario: Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]) -> int:
     """Run a scenario in a temporary directory, clean up, and return the exit code."""
     import asyncio
     import logging

@@ -46,7 +46,7 @@ class DemoFailure(Exception):
 
 
 class DemoProcess:
-    def __init__(self, name: str, process: "subprocess.Popen[bytes]") -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes]) -> None:
         self.name = name
         self.process = process
         self.ready: dict[str, Any] = {}
@@ -133,7 +133,7 @@ class DemoProcesses:
         self._running.pop(process.name, None)
 
 
-async def _first_line(process: "subprocess.Popen[bytes]") -> bytes:
+async def _first_line(process: subprocess.Popen[bytes]) -> bytes:
     """Return the process's first line of output, or empty bytes if it exits without output."""
     stdout = process.stdout
     assert stdout is not None

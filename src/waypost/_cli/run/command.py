@@ -121,7 +121,7 @@ def run(
     )
 
 
-def _read_program(file: Path, name: str, namespace: str | None) -> "FileProgram":
+def _read_program(file: Path, name: str, namespace: str | None) -> FileProgram:
     """Return a program of a file, in the environment (such as staging) that --namespace selects."""
     from waypost._application import environments
     from waypost._application.files import read_program
@@ -136,7 +136,7 @@ def _read_program(file: Path, name: str, namespace: str | None) -> "FileProgram"
     return environments.program_in(program, namespace or "")
 
 
-def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
+def _may_start(program: FileProgram, confirmation: Path, server: str) -> bool:
     """Wait until a deployed program may start. Return False to end this command."""
     import asyncio
 
@@ -148,7 +148,7 @@ def _may_start(program: "FileProgram", confirmation: Path, server: str) -> bool:
 
 
 def _run_from_file(
-    written: "FileProgram",
+    written: FileProgram,
     *,
     service: str | None,
     command: tuple[str, ...],
@@ -191,7 +191,7 @@ def _naming_keys() -> Generator[None]:
 
 @contextmanager
 def _recording_errors(
-    program: "FileProgram", options: Mapping[str, Any], confirmation: Path | None
+    program: FileProgram, options: Mapping[str, Any], confirmation: Path | None
 ) -> Generator[None]:
     """If the block raises, record a failed run of a worker or a job in the registry."""
     try:
@@ -205,8 +205,8 @@ def _recording_errors(
 
 
 def _prepare_one_off(
-    written: "FileProgram", flags: OptionValues, connection: Mapping[str, Any]
-) -> "Surroundings":
+    written: FileProgram, flags: OptionValues, connection: Mapping[str, Any]
+) -> Surroundings:
     """Prepare the variables and the upstreams of a program for a command of ``waypost exec``."""
     from waypost._cli.run.one_off import Surroundings
 
@@ -220,7 +220,7 @@ def _prepare_one_off(
     return Surroundings(launch.env, launch.directory, launch.upstreams, options)
 
 
-def _upstreams_to_open(program: "LocalProgram") -> list[str]:
+def _upstreams_to_open(program: LocalProgram) -> list[str]:
     """Return the values of ``--upstream`` that a command of ``waypost exec`` must open itself.
 
     An upstream such as "db:5432" has a fixed port. If the program is running on this machine, its
@@ -238,7 +238,7 @@ def _upstreams_to_open(program: "LocalProgram") -> list[str]:
     return [upstream for upstream in upstreams if not is_already_open(upstream)]
 
 
-def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgram":
+def _on_this_machine(written: FileProgram, flags: OptionValues) -> LocalProgram:
     """Fill in a program's variables. A service also gets ``$PORT``, and must listen there."""
     from waypost._application.local_programs import on_this_machine
 
@@ -255,7 +255,7 @@ def _on_this_machine(written: "FileProgram", flags: OptionValues) -> "LocalProgr
     return program
 
 
-def _port_of(service: "FileProgram", flags: OptionValues) -> str:
+def _port_of(service: FileProgram, flags: OptionValues) -> str:
     """Return the first of these: ``--port``, the file's ``port``, ``$PORT``, or a free port."""
     from waypost._application.local_programs import port_in_table
 

@@ -107,7 +107,7 @@ def _without_secret(server: str) -> str:
     return in_private_file(server) if may_have_token(server) else server
 
 
-def variables_from_file(program: "LocalProgram") -> dict[str, str]:
+def variables_from_file(program: LocalProgram) -> dict[str, str]:
     """Return the variables for a program of a file, and create its writable folders."""
     env = {"PWD": str(program.directory)}
     if program.kind != "service":
@@ -127,7 +127,7 @@ def variables_from_file(program: "LocalProgram") -> dict[str, str]:
 
 def prepare_launch(
     command: Sequence[str],
-    program: "LocalProgram | None",
+    program: LocalProgram | None,
     variables: dict[str, str],
     upstream_arguments: Sequence[str],
 ) -> Launch:
@@ -163,7 +163,7 @@ def prepare_launch(
 
 
 def _refuse_leaving_namespace(
-    arguments: Sequence[str], program: "LocalProgram | None", environment: Mapping[str, str]
+    arguments: Sequence[str], program: LocalProgram | None, environment: Mapping[str, str]
 ) -> None:
     """Check the upstreams against a namespace that comes from a flag or a variable."""
     namespace = environment.get(NAMESPACE_VARIABLE, "")

@@ -68,7 +68,7 @@ class Invocation(NamedTuple):
     """The program's options, with the values of ``--server`` and ``--namespace``."""
     stop_signal: int
     """The number of ``--stop-signal``, or 0 if the option is not set."""
-    file_entry: "LocalProgram | None" = None
+    file_entry: LocalProgram | None = None
     """The entry of ``--file`` that describes the program, or None without that option."""
     confirmation: Path | None = None
     """The file in which a deploy accepts the program's version, or None for a run by hand."""
@@ -130,7 +130,7 @@ def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int
 # Starting the program as a child
 
 
-def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
+def _start_unregistered(invocation: Invocation, launch: Launch) -> _Follower:
     """Start a program that is not an instance. The runs of a file's worker or job are recorded."""
     attach = _fork(invocation, launch, launch.upstream_sockets)
 
@@ -157,7 +157,7 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> "_Follower":
 
 def _start_registered(
     invocation: Invocation, launch: Launch, settings: InstanceSettings
-) -> "_Follower":
+) -> _Follower:
     """Start a program, which the returned coroutine keeps registered."""
     if invocation.options.get("load_from"):
         # The program is a model server. Its streamed responses end by themselves, so give them the
@@ -193,7 +193,7 @@ def _start_registered(
     watch = unguarded if guard is None else guard.watch_under_systemd
     command = RunCommand(server, ready_socket, invocation.stop_signal)
 
-    async def follow() -> "_Outcome":
+    async def follow() -> _Outcome:
         outcome: _Outcome = await command.run(attach, watch)
         if invocation.confirmation is None or not command.has_failed_to_start:
             return outcome
@@ -213,7 +213,7 @@ def _start_registered(
     return follow()
 
 
-def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.socket]) -> "Start":
+def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.socket]) -> Start:
     """Start the program as a child that does not inherit ``own_sockets``.
 
     Returns:
@@ -242,7 +242,7 @@ def _server_of(
     settings: InstanceSettings,
     listener: socket.socket,
     address: channel.ChannelAddress,
-) -> "ProgramServer":
+) -> ProgramServer:
     """Return the object that observes the program's server, and with --mtls puts a proxy in front.
 
     ``listener`` and ``address`` belong to the channel on which the program's hooks report.
@@ -278,7 +278,7 @@ def _server_of(
     return server
 
 
-def _guard_of(invocation: Invocation) -> "StandingGuard | None":
+def _guard_of(invocation: Invocation) -> StandingGuard | None:
     """Return the guard, which the follower starts once the program is running.
 
     The guard of a deployed service or worker polls the registry, and stops the program if a later
@@ -300,7 +300,7 @@ def _guard_of(invocation: Invocation) -> "StandingGuard | None":
 # Waiting for the child's end
 
 
-def _run_event_loop(invocation: Invocation, launch: Launch, follower: "_Follower") -> "_Outcome":
+def _run_event_loop(invocation: Invocation, launch: Launch, follower: _Follower) -> _Outcome:
     """Run ``follower`` until the program ends. Meanwhile, serve the upstreams, if there are any."""
     import asyncio
 
@@ -323,7 +323,7 @@ def _caller_name(invocation: Invocation, launch: Launch) -> str:
     return environment.get("WAYPOST_SERVICE") or Path(launch.command[0]).stem
 
 
-async def _follow_beside_proxy(proxy_ended: "Future[None]", follower: "_Follower") -> "_Outcome":
+async def _follow_beside_proxy(proxy_ended: Future[None], follower: _Follower) -> _Outcome:
     """Follow the program. If its proxy fails, drain and stop it, because it can make no calls."""
     import asyncio
 
@@ -337,7 +337,7 @@ async def _follow_beside_proxy(proxy_ended: "Future[None]", follower: "_Follower
     return await follower
 
 
-def _end_like_program(outcome: "_Outcome", launch: Launch) -> int:
+def _end_like_program(outcome: _Outcome, launch: Launch) -> int:
     """Return the exit code for this process, or die of the signal that killed the program."""
     from waypost._supervisor.child import report_failed_start
 

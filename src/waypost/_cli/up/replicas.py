@@ -149,7 +149,7 @@ class Replica:
             self._stopped_s = monotonic()
             try:
                 self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
-            except (OSError, SystemError):  # Python 3.11 raises the second one on Windows.
+            except OSError, SystemError:  # Python 3.11 raises the second one on Windows.
                 say(self.prefix, "Killing the program, because it cannot be asked to stop.")
                 self.kill()
 
@@ -174,7 +174,7 @@ class Replica:
 
     def _spawn(
         self, arguments: Sequence[str], env: Mapping[str, str], stdin: int, output: int
-    ) -> "subprocess.Popen[bytes] | Standby":
+    ) -> subprocess.Popen[bytes] | Standby:
         if self._standby is not None:
             self._standby.run(arguments, env, (stdin, output))
             return self._standby

@@ -54,7 +54,7 @@ for _module in SHARED_MODULES if sys.platform == "linux" else ():
         importlib.import_module(_module)
 
 
-def fork_standby(name: str) -> "Standby | None":
+def fork_standby(name: str) -> Standby | None:
     """Fork the process for a replica, or return None if that is unsafe."""
     if sys.platform != "linux":  # The system libraries of macOS do not survive a fork.
         return None

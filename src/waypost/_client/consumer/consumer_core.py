@@ -168,7 +168,7 @@ class ConsumerCore:
 
         return self._client_loop.call(begin)
 
-    def certificate_keeper(self, service: ServiceName = "") -> "CertificateKeeper":
+    def certificate_keeper(self, service: ServiceName = "") -> CertificateKeeper:
         """Return the keeper of the certificate for calls, or for serving a name."""
         if service not in self._certificates:
             from waypost._client.consumer.certificate import CertificateKeeper, CredentialCache
@@ -216,7 +216,7 @@ class ConsumerCore:
         try:
             async with asyncio.timeout(wait_s):
                 await self.channel.connected(give_up="always")
-        except (TimeoutError, Unavailable):
+        except TimeoutError, Unavailable:
             self.site_names = self.site_names or ()
 
     async def close(self) -> None:

@@ -69,7 +69,7 @@ class ServiceTls:
     """The client certificate for one ``LiveService``. It is requested when an instance needs it."""
 
     def __init__(
-        self, open_keeper: "Callable[[], CertificateKeeper] | None", on_change: Callable[[], None]
+        self, open_keeper: Callable[[], CertificateKeeper] | None, on_change: Callable[[], None]
     ) -> None:
         """``on_change`` is called if the certificate or its error changes."""
         self._open_keeper = open_keeper
@@ -84,7 +84,7 @@ class ServiceTls:
         return self._keeper is not None and not self._keeper.is_settled.is_set()
 
     @property
-    def spares(self) -> "Spares | None":
+    def spares(self) -> Spares | None:
         """The client's unused TLS connections, if any instance has needed a certificate."""
         return None if self._keeper is None else self._keeper.spares
 
@@ -167,7 +167,7 @@ class LiveService:
         panic: bool = False,
         default_policy: PolicyName = DEFAULT_POLICY,
         traffic: TrafficReporter | None = None,
-        certificate_keeper: "Callable[[], CertificateKeeper] | None" = None,
+        certificate_keeper: Callable[[], CertificateKeeper] | None = None,
     ) -> None:
         """Subscribe to a view.
 
@@ -428,7 +428,7 @@ class LiveService:
         is_timed: bool = True,
         long_poll_until_s: float = 0.0,
         page_part: PagePart | None = None,
-    ) -> "StartedCall":
+    ) -> StartedCall:
         """Start tracking an attempt.
 
         Args:
@@ -467,7 +467,7 @@ class LiveService:
 
     def end(
         self,
-        started: "StartedCall",
+        started: StartedCall,
         outcome: Outcome | None,
         status: str = "",
         *,
@@ -492,18 +492,18 @@ class LiveService:
         self.traffic.count(started, outcome, elapsed_ns if is_timed else None, status, request)
         return elapsed_ns
 
-    def release(self, started: "StartedCall", *, is_timed: bool = True) -> None:
+    def release(self, started: StartedCall, *, is_timed: bool = True) -> None:
         """Finish an attempt, and count it without affecting the choice of instances."""
         elapsed_ns = self._clock_ns() - started.began_ns if is_timed else None
         self.traffic.count(started, None, elapsed_ns, "")
         started.stop()
 
-    def forget(self, started: "StartedCall") -> None:
+    def forget(self, started: StartedCall) -> None:
         """Finish an attempt without counting it."""
         self.traffic.forget(started)
         started.stop()
 
-    def end_block(self, started: "StartedCall", error: BaseException | None) -> None:
+    def end_block(self, started: StartedCall, error: BaseException | None) -> None:
         """End the single attempt of a ``with`` block, which has raised ``error`` or succeeded."""
         if error is None:
             self.end(started, "success")
@@ -525,7 +525,7 @@ class LiveService:
             self.count_failed_call()
 
     def learn(
-        self, started: "StartedCall", outcome: Outcome | None, elapsed_ns: int | None = None
+        self, started: StartedCall, outcome: Outcome | None, elapsed_ns: int | None = None
     ) -> int:
         """Pass the outcome of an attempt to the pool, and return its duration in nanoseconds.
 
@@ -543,7 +543,7 @@ class LiveService:
         return elapsed_ns
 
     @never_raises
-    def note_overdue(self, started: "StartedCall") -> None:
+    def note_overdue(self, started: StartedCall) -> None:
         """Pass an attempt that has had no response for ``OVERDUE_S`` to the pool."""
         with self._lock:
             self.pool.note_overdue(started.endpoint, started.began_ns)

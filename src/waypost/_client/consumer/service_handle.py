@@ -76,7 +76,7 @@ class Service:
         live = self._live.current()
         return live.pool.pick(live.key_for(key)).instance
 
-    def call(self, *, key: AffinityKey | None = None) -> "ServiceCall":
+    def call(self, *, key: AffinityKey | None = None) -> ServiceCall:
         """Pick an instance for an ``async with`` block, and record the outcome for load balancing.
 
         The duration of the block counts as the response time, and an exception counts as a failure

@@ -261,7 +261,7 @@ class TrafficReporter:
         if self.unanswered:
             self.schedule()
 
-    def _set_pace(self, response: "asyncio.Future[bytes]") -> None:
+    def _set_pace(self, response: asyncio.Future[bytes]) -> None:
         """Take the interval between reports from the node's response to a report."""
         if response.cancelled():
             return

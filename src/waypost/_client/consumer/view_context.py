@@ -65,7 +65,7 @@ class NodeProgress:
     def _request(self) -> None:
         requested_at = self._loop.time()
 
-        def take(response: "asyncio.Future[bytes]") -> None:
+        def take(response: asyncio.Future[bytes]) -> None:
             self._is_polling = False
             if response.cancelled() or response.exception() is not None or self._is_closed:
                 self.poll()

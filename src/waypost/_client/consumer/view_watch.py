@@ -74,7 +74,7 @@ class ViewWatch:
         live_view: LiveView,
         context: ViewContext,
         *,
-        active: dict[int, "ViewWatch"],
+        active: dict[int, ViewWatch],
         connections_to_drained: Callable[[LiveView], dict[str, int]],
         on_unused: Callable[[], None],
     ) -> None:

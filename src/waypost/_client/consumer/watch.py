@@ -35,7 +35,7 @@ class Watch:
     errors as ``ready``.
     """
 
-    def __init__(self, queue: "ChangeQueue") -> None:
+    def __init__(self, queue: ChangeQueue) -> None:
         self._queue = queue
 
     def __aiter__(self) -> Self:

@@ -197,7 +197,7 @@ class NodeConnection(asyncio.Protocol):
         """Wait until all frames that the node has sent so far have been processed."""
         await self.request(wire.PING)
 
-    def start_request(self, kind: int, body: bytes = b"") -> "asyncio.Future[bytes]":
+    def start_request(self, kind: int, body: bytes = b"") -> asyncio.Future[bytes]:
         """Send a request without flow control, and return a future for the response body."""
         future: asyncio.Future[bytes] = self._loop.create_future()
         if not self.is_open:
@@ -292,7 +292,7 @@ class NodeConnection(asyncio.Protocol):
             os.dup2(null, self._transport.get_extra_info("socket").fileno(), inheritable=False)
             self._why = "inherited from the parent process"
 
-    def wait_for_responses(self) -> "asyncio.Future[list[bytes | BaseException]]":
+    def wait_for_responses(self) -> asyncio.Future[list[bytes | BaseException]]:
         """Return a future that resolves when all pending requests have completed or failed."""
         return asyncio.gather(*self._requests.values(), return_exceptions=True)
 
@@ -482,7 +482,7 @@ class NodeConnection(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
+async def _response_timeout(timeout_s: float) -> AsyncGenerator[None]:
     """Apply a timeout that mostly excludes the time during which this process is stalled.
 
     A process with thousands of clients, or on a busy machine, may read a response long after it

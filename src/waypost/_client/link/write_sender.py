@@ -200,7 +200,7 @@ class WriteSender:
 
     # Submitting commands
 
-    def enqueue(self, command: ClientCommand) -> "asyncio.Future[Written]":
+    def enqueue(self, command: ClientCommand) -> asyncio.Future[Written]:
         """Queue a command for the next batch, and return a future for its outcome."""
         future: asyncio.Future[Written] = self._loop.create_future()
         self._window.put(wire.encode(command), future, cost_of(command))
@@ -359,7 +359,7 @@ class WriteSender:
                 self._resend(batch)
         self._flush()
 
-    def _timeout_error(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
+    def _timeout_error(self, future: asyncio.Future[Written], timeout_s: float) -> Unavailable:
         """Build the error for a write that has timed out, which says if it may still be applied."""
         batch = next((sent for sent in self._window.in_flight if future in sent.tags), None)
         # The write can have an effect only if it was sent, and not every attempt was refused.
@@ -382,12 +382,12 @@ class WriteSender:
         return Unavailable(message)
 
 
-def _fail(futures: "list[asyncio.Future[Written]]", error: WaypostError) -> None:
+def _fail(futures: list[asyncio.Future[Written]], error: WaypostError) -> None:
     for future in filter(_is_pending, futures):
         future.set_exception(error)
 
 
-def _is_pending(future: "asyncio.Future[Written]") -> bool:
+def _is_pending(future: asyncio.Future[Written]) -> bool:
     return not future.done()
 
 

@@ -123,7 +123,7 @@ class SessionAttachment:
         if self._request is not None:
             await asyncio.wait([self._request], timeout=timeout_s)
 
-    def _on_response(self, connection: NodeConnection, response: "asyncio.Future[bytes]") -> None:
+    def _on_response(self, connection: NodeConnection, response: asyncio.Future[bytes]) -> None:
         if response is not self._request:
             response.exception()  # Keep asyncio from logging the error of an earlier connection.
             return
@@ -236,7 +236,7 @@ class CommandSender:
 
     # Results of commands
 
-    def _on_write_done(self, due: Due, future: "asyncio.Future[Written]") -> None:
+    def _on_write_done(self, due: Due, future: asyncio.Future[Written]) -> None:
         if future.cancelled():
             self._make_due_again(due, was_denied=False)
             return

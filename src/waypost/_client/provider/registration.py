@@ -272,7 +272,7 @@ class PendingRegistration:
     the instance at the end of the block.
     """
 
-    def __init__(self, request: "RegistrationRequest") -> None:
+    def __init__(self, request: RegistrationRequest) -> None:
         self._request = request
         self._registration: Registration | None = None
 
@@ -289,7 +289,7 @@ class PendingRegistration:
         await self._registration.leave()
 
 
-def request_of(pending: PendingRegistration) -> "RegistrationRequest":
+def request_of(pending: PendingRegistration) -> RegistrationRequest:
     """Return the ``RegistrationRequest`` of a pending registration. For internal use only."""
     return pending._request  # pyright: ignore[reportPrivateUsage]
 
@@ -446,7 +446,7 @@ class RegistrationRequest:
                 await channel.connected(
                     give_up="never" if has_own_timeout else "if_never_connected"
                 )
-        except (TimeoutError, Unavailable):
+        except TimeoutError, Unavailable:
             error = channel.unavailable()
             if not self._allows_background:
                 raise error from None

@@ -128,7 +128,7 @@ def tuple_of(name: str, values: Any, kind: type, expected: str, example: str) ->
 def _dict_of(name: str, values: Any, kind: type, expected: str, example: str) -> dict[str, Any]:
     try:
         pairs: dict[Any, Any] = dict(values)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _wrong_type(name, values, expected, example) from None
     for key, value in pairs.items():
         if not (isinstance(key, str) and isinstance(value, kind)):

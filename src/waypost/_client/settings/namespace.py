@@ -145,7 +145,7 @@ class RememberedNames:
         try:
             with open_cache_file(self._path) as file:
                 return _decode(file.read())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, *UNDECODABLE):
             return _Content(has_namespaces=True, by_credential={})  # Every credential is unknown.

@@ -89,7 +89,7 @@ class Link:
             connection.abort("closed by the agent")
 
 
-def _connection_of(opening: "asyncio.Task[NodeConnection | WaypostError]") -> NodeConnection | None:
+def _connection_of(opening: asyncio.Task[NodeConnection | WaypostError]) -> NodeConnection | None:
     """Return a finished task's connection, or None if it was canceled, failed or has closed."""
     result = None if opening.cancelled() else opening.result()
     return result if isinstance(result, NodeConnection) and result.is_open else None

@@ -90,7 +90,7 @@ class QueryQueue:
     async def send(self, account: str, query: agent_wire.AgentQuery) -> agent_wire.AgentReply:
         """Send a query as soon as its account has a free slot, and return the node's response."""
 
-        def release_slot(request: "asyncio.Task[bytes]") -> None:
+        def release_slot(request: asyncio.Task[bytes]) -> None:
             self._in_flight.release(account)
             if not request.cancelled():
                 request.exception()  # Retrieve the error, in case the client has stopped waiting.
@@ -250,7 +250,7 @@ class DnsProxy:
             else:
                 fetch = partial(self._fetch, query, place, cached)
                 reply = await self._lookups.fetch_with_short_timeout(cached.key, fetch)
-        except (TimeoutError, WaypostError):
+        except TimeoutError, WaypostError:
             reply = None
 
         if reply is not None:

@@ -170,7 +170,7 @@ class Lookups:
             raise
         return task.result()
 
-    def _leave_running(self, key: Key, task: "asyncio.Task[Any]") -> None:
+    def _leave_running(self, key: Key, task: asyncio.Task[Any]) -> None:
         """Let a late request continue for ``LATE_S``, or cancel it if the entry has one already."""
         is_first = self._late.setdefault(key, task) is task
         timeout_s = LATE_S if is_first else 0
@@ -303,7 +303,7 @@ async def _try_refresh(refresh: Refresh, entry: Entry) -> None:
     try:
         async with asyncio.timeout(LATE_S):
             await refresh(entry)
-    except (TimeoutError, WaypostError):
+    except TimeoutError, WaypostError:
         pass
     except Exception:  # A client chose the request, so it must not be able to stop the agent.
         log.exception("The refresh of a cached response failed unexpectedly.")

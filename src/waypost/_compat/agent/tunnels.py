@@ -195,7 +195,7 @@ class Tunnels:
         for tunnel, is_writing in self._busy.items():
             loop.call_later(FINISH_S if is_writing else 0, tunnel.abort)
 
-    def _take_idle(self) -> "_Tunnel | None":
+    def _take_idle(self) -> _Tunnel | None:
         while self._idle:
             tunnel = self._idle.pop()
             is_recent = asyncio.get_running_loop().time() - tunnel.used_s < IDLE_S
@@ -204,7 +204,7 @@ class Tunnels:
             tunnel.abort()
         return None
 
-    async def _open(self, api: _Api = "consul") -> "_Tunnel":
+    async def _open(self, api: _Api = "consul") -> _Tunnel:
         tunnel = _Tunnel(self._received)
         self._busy[tunnel] = False  # It carries no write.
         try:
@@ -219,7 +219,7 @@ class Tunnels:
             del self._busy[tunnel]
         return tunnel
 
-    async def _connect(self, tunnel: "_Tunnel", api: _Api) -> None:
+    async def _connect(self, tunnel: _Tunnel, api: _Api) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR):
                 addresses = await server_names().resolve(self._address.host)
@@ -335,7 +335,7 @@ class _Tunnel(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         try:
             self._parse(data)
-        except (WaypostError, ValueError):
+        except WaypostError, ValueError:
             self.abort()  # The request in progress fails when the connection is lost.
 
     def _parse(self, data: bytes) -> None:

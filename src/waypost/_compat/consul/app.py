@@ -70,7 +70,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         nomad_history = NomadHistory(features.registry.node)
         self.state = ConsulState(self.reads, address, datacenter, nomad_history)
 
-    def filtered_for(self, reads: ReadView) -> "ConsulApi":
+    def filtered_for(self, reads: ReadView) -> ConsulApi:
         """Return a copy of the API that only exposes the data visible through ``reads``."""
         filtered = copy.copy(self)
         filtered.reads = reads

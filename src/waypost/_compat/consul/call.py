@@ -98,7 +98,7 @@ class Call(msgspec.Struct):
     @staticmethod
     def of(
         features: Features, state: ConsulState, rest: str, query: ConsulQuery, request: Request
-    ) -> "Call":
+    ) -> Call:
         client = request.client
         address = client.address
         is_local = address == client.own_host or not address or is_loopback(address)

@@ -65,7 +65,7 @@ class CatalogView:
             self.checks.offers[service] = await in_slices(offers_of(rule, rows))
         return (unpack(row) for *_, row in await sorted_cooperatively(sortable))
 
-    async def entries(self, service: str, render: "Render") -> Iterable[dict[str, Any]]:
+    async def entries(self, service: str, render: Render) -> Iterable[dict[str, Any]]:
         """Render all instances of a service with the weights that they have registered."""
         if service != OWN_SERVICE:
             return (render(self, record, None) for record in await self.records(service))

@@ -308,7 +308,7 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_passing: bool
 
     @staticmethod
-    def of(entry: Datum) -> "_Entry":
+    def of(entry: Datum) -> _Entry:
         return _Entry(encode_json(entry), "Checks" not in entry or is_passing(entry))
 
 

@@ -31,11 +31,11 @@ class CheckParent(NamedTuple):
     node: str = ""
 
     @staticmethod
-    def of_instance(instance: Instance) -> "CheckParent":
+    def of_instance(instance: Instance) -> CheckParent:
         return CheckParent(service=instance.service, instance_id=instance.id)
 
     @staticmethod
-    def of_check(state: CheckState) -> "CheckParent":
+    def of_check(state: CheckState) -> CheckParent:
         return CheckParent(state.service, state.id, state.node)
 
 

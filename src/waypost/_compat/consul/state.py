@@ -87,7 +87,7 @@ class ConsulState:
         self.registering = KeyLocks()
         """The locks that order the registrations of one service id. See ``Call.in_turn``."""
 
-    def filtered_for(self, reads: ReadView) -> "ConsulState":
+    def filtered_for(self, reads: ReadView) -> ConsulState:
         """Return a copy that only exposes the data visible through ``reads``.
 
         The copy shares the topics and the response cache with the original, but has its own

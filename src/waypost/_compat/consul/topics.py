@@ -250,7 +250,7 @@ class ServiceTopics:
         self._stop_listening: Callable[[], None] | None = None
         """Ends the subscription to check changes, which exists only while a query is waiting."""
 
-    def topic(self, name: ServiceName) -> "ServiceTopic":
+    def topic(self, name: ServiceName) -> ServiceTopic:
         return ServiceTopic(self, self._reads, name)
 
     def watch_checks(self, name: ServiceName, wake: Wake) -> Callable[[], None]:

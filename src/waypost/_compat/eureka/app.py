@@ -164,7 +164,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self._registering = KeyLocks()
         """A lock for each instance whose registration is in progress on this node."""
 
-    def filtered_for(self, reads: ReadView) -> "EurekaApi":
+    def filtered_for(self, reads: ReadView) -> EurekaApi:
         """Return a copy of the API that only exposes the data visible through ``reads``."""
         filtered = EurekaApi(self.features, reads, ViewSelector(reads, unfiltered=self._views))
         filtered._registering = self._registering
@@ -291,7 +291,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
             # The request was delayed or retried. As in Eureka, it only renews the newer lease.
             try:
                 await self.registry.renew(instance.service, instance.id, sender=sender)
-            except (UnknownService, UnknownInstance, UnknownSession):
+            except UnknownService, UnknownInstance, UnknownSession:
                 pass  # The newer registration has ended meanwhile, so store this one after all.
             else:
                 return

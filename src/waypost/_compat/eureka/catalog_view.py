@@ -365,7 +365,7 @@ class ViewSelector:
     one as ``unfiltered``, and shares its caches, so they do not grow with the number of identities.
     """
 
-    def __init__(self, reads: ReadView, unfiltered: "ViewSelector | None" = None) -> None:
+    def __init__(self, reads: ReadView, unfiltered: ViewSelector | None = None) -> None:
         self._unfiltered = unfiltered
         self._caches: NodeCaches = NodeCaches(reads) if unfiltered is None else unfiltered._caches
         self._reads = reads.across_sites(NO_REGIONS)

@@ -407,7 +407,7 @@ class NacosApi(HttpApi[_Route]):
 
             try:
                 await self.features.overrides.change(*key, values, reset)
-            except (UnknownInstance, UnknownService):
+            except UnknownInstance, UnknownService:
                 continue  # The instance was removed meanwhile.
 
             kind = "ephemeral" if host.ephemeral else "persist"

@@ -230,7 +230,7 @@ class ConnectedClient(GrpcConnection):
         try:
             for principal in self._logins.principals.values():
                 self._reauthorize_principal(principal)
-        except (Unauthenticated, Denied):
+        except Unauthenticated, Denied:
             self.send_away()
 
     def _reauthorize_principal(self, principal: Principal | None) -> None:

@@ -135,7 +135,7 @@ class Registrations:
                 await self._registry.renew(*key_of(record), sender=sender)
                 if record.cause == "nacos_unhealthy":
                     await self._registry.set_health(*key_of(record), "passing")
-        except (UnknownService, UnknownInstance, UnknownSession):
+        except UnknownService, UnknownInstance, UnknownSession:
             return None
         return record
 

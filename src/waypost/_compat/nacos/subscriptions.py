@@ -48,7 +48,7 @@ class Pusher:
         self._due: dict[PushSubscription, None] = {}
         self._task: asyncio.Task[None] | None = None
 
-    def schedule(self, subscription: "PushSubscription") -> None:
+    def schedule(self, subscription: PushSubscription) -> None:
         self._due[subscription] = None
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run())
@@ -70,7 +70,7 @@ class PushSubscription(ABC):
     push once the previous one has been acknowledged, and calls ``confirm`` on each acknowledgement.
     """
 
-    def __init__(self, client: "Subscriber", principal: Principal | None, size: int) -> None:
+    def __init__(self, client: Subscriber, principal: Principal | None, size: int) -> None:
         self.client = client
         self.size = size
         """The approximate number of bytes that the subscription's names and filters use."""
@@ -123,7 +123,7 @@ class ServiceSubscription(PushSubscription):
     """The subscription is never slow, because an event only marks a push as due."""
 
     def __init__(
-        self, client: "Subscriber", principal: Principal | None, hosts: HostList, clusters: str
+        self, client: Subscriber, principal: Principal | None, hosts: HostList, clusters: str
     ) -> None:
         name_bytes = len(f"{hosts.name.grouped}{clusters}".encode())
         super().__init__(client, principal, size=_BYTES_PER_NAME_BYTE * name_bytes)
@@ -184,7 +184,7 @@ class ConfigSubscription(PushSubscription):
     """
 
     def __init__(
-        self, client: "Subscriber", principal: Principal | None, reads: ReadView, config: ConfigId
+        self, client: Subscriber, principal: Principal | None, reads: ReadView, config: ConfigId
     ) -> None:
         self._key = key_of(config, principal)
         super().__init__(client, principal, size=_BYTES_PER_NAME_BYTE * len(self._key.encode()))

@@ -133,7 +133,7 @@ class Backend(ABC):
                 del self.services[name]
         self._notify(touched)
 
-    def reading(self, what: str) -> "_Reading":
+    def reading(self, what: str) -> _Reading:
         """Return a context manager that records and suppresses parse errors for one entry."""
         return _Reading(self.unreadable, what)
 

@@ -115,7 +115,7 @@ def sync(
     from waypost._compat.sync.location import parse_location
     from waypost._compat.sync.loop import Sync
 
-    def backend_of(side: str) -> "Backend":
+    def backend_of(side: str) -> Backend:
         """Open the registry that the options of one side, "from" or "to", describe."""
         url = options[f"{side}_url"]
         return open_backend(
@@ -151,7 +151,7 @@ def sync(
     return exits.OK
 
 
-def _has_originals(backend: "Backend") -> bool:
+def _has_originals(backend: Backend) -> bool:
     """Return True if a registry has an instance that no sync has written."""
     for entries in backend.services.values():
         if any(not entry.source for entry in entries.values()):
@@ -159,7 +159,7 @@ def _has_originals(backend: "Backend") -> bool:
     return False
 
 
-async def run_until_stopped(work: "Sync", ready_file: Path | None) -> None:
+async def run_until_stopped(work: Sync, ready_file: Path | None) -> None:
     """Run a sync until SIGTERM or SIGINT, printing JSON events if the output is piped."""
     import asyncio
 
@@ -197,7 +197,7 @@ def _set_ready(file: Path | None, *, is_ready: bool) -> None:
         file.unlink(missing_ok=True)
 
 
-def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
+def _print_steps(steps: list[tuple[Backend, SyncStep]], if_none: str) -> None:
     """Print the steps of a sync as a table or as JSON. ``if_none`` replaces an empty table."""
     from waypost._compat.sync.entries import address_of
     from waypost.model import NO_PORT, Instance

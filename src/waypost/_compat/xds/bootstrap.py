@@ -250,7 +250,7 @@ def _has_several_addresses(host: str) -> bool:
 def _resolve(host: str) -> list[str]:
     try:
         results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return sorted({str(address[0]) for *_, address in results})
 

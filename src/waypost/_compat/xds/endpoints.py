@@ -51,7 +51,7 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     port: int
     weight: int
     uses_tls: bool = False
-    for_grpc: "XdsEndpoint | None" = None
+    for_grpc: XdsEndpoint | None = None
     """The endpoint for gRPC calls, if they use another port."""
 
 

@@ -110,7 +110,7 @@ class _Methods(grpc.GenericRpcHandler):
 
     def service(
         self, handler_call_details: grpc.HandlerCallDetails
-    ) -> "grpc.RpcMethodHandler[bytes, bytes] | None":
+    ) -> grpc.RpcMethodHandler[bytes, bytes] | None:
         handler = self._handler_of(handler_call_details.method.removeprefix("/"))
         if handler is None:
             return None

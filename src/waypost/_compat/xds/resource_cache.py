@@ -315,7 +315,7 @@ class ResourceCache:
         self._cache.clear()
         self._assignments.clear()
 
-    def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
+    def filtered_by(self, catalog: Callable[[], CatalogReader]) -> FilteredResources:
         """Return a view of this cache that only exposes the services visible in ``catalog``."""
         return FilteredResources(self, catalog)
 

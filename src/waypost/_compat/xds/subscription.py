@@ -125,7 +125,7 @@ class Receipt:
     __slots__ = ("_done", "_pending", "is_confirmed", "names", "unread")
 
     def __init__(
-        self, names: Iterable[str], pending: "set[Receipt]", done: Callable[[], None]
+        self, names: Iterable[str], pending: set[Receipt], done: Callable[[], None]
     ) -> None:
         self.names = set(names)
         self.unread = self.names.copy()

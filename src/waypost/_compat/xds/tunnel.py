@@ -87,7 +87,7 @@ class Tunnel:
     async def read_body(self, size: int) -> bytes:
         try:
             return await self._reader.readexactly(size)
-        except (asyncio.IncompleteReadError, OSError):
+        except asyncio.IncompleteReadError, OSError:
             raise _lost() from None
 
     async def write(self, kind: int, body: bytes | Opening | Status = b"") -> None:

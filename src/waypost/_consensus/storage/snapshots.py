@@ -108,11 +108,11 @@ class SnapshotStore:
             return 0
         return self._retained[RETAINED_SNAPSHOTS - 1]
 
-    def begin(self, snap: SnapshotMeta, epoch: Epoch) -> "SnapshotWriter":
+    def begin(self, snap: SnapshotMeta, epoch: Epoch) -> SnapshotWriter:
         """Start writing a new snapshot, which becomes visible when ``finish`` is called."""
         return SnapshotWriter(self._disk, snap, epoch, self._cluster, self._node, self._adopt)
 
-    def newest(self) -> "StoredSnapshot | None":
+    def newest(self) -> StoredSnapshot | None:
         """Return the newest intact snapshot, or None if there is none.
 
         The whole file is verified first, so a state machine never loads a partial snapshot.

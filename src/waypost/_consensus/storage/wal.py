@@ -85,7 +85,7 @@ class Wal:
         has_peers: bool = False,
         accept_data_loss: bool = False,
         generate_id: Callable[[], int] = random_id,
-    ) -> "tuple[Wal, Boot]":
+    ) -> tuple[Wal, Boot]:
         """Recover the log from disk and start a new segment.
 
         The node must not serve requests until this method returns. ``snap`` is the newest verified

@@ -447,7 +447,7 @@ class DeployRegistry:
         header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
         return header.with_entries(entries)
 
-    def _connect(self) -> "waypost.Connector":
+    def _connect(self) -> waypost.Connector:
         return waypost.connect(self._server, namespace="", cache_dir=None)
 
 
@@ -503,7 +503,7 @@ async def _refuse_enforced_mtls(server: str, service: str) -> None:
 
 
 async def _refuse_rejected(
-    registry: "waypost.Registry", name: str, service: str, versions: Sequence[str]
+    registry: waypost.Registry, name: str, service: str, versions: Sequence[str]
 ) -> None:
     """Raise ``Rejected`` if the registry has rejected one of some versions of a service.
 

@@ -153,7 +153,7 @@ def _search_options(pattern: str) -> list[str]:
     try:
         with _journal("--lines=0", *options) as batches:
             list(batches)
-    except (Rejected, OSError):
+    except Rejected, OSError:
         return []  # systemd lacks its library for regular expressions, or this one is too long.
     return options
 
@@ -228,7 +228,7 @@ def entries_in(output: IO[bytes]) -> _Batches:
         ]
 
 
-def _entries_of(process: "subprocess.Popen[bytes]") -> _Batches:
+def _entries_of(process: subprocess.Popen[bytes]) -> _Batches:
     assert process.stdout is not None
     assert process.stderr is not None
     # The reading thread closes the pipes, since another one may kill the process during a read.

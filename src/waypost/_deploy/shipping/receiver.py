@@ -97,7 +97,7 @@ class Receiver(Machine):
             return None
         try:
             state = asyncio.run(read_application(server, self._source))
-        except (Denied, Unauthenticated):
+        except Denied, Unauthenticated:
             return None
 
         file = self._unfinished_file

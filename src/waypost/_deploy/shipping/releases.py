@@ -175,7 +175,7 @@ class Releases:
         host.run("chgrp", "--", units.builder_of(self._source), str(self._directory))
         self._directory.chmod(0o750)
 
-    def _base(self, name: str, *, will_build: bool) -> "_Base":
+    def _base(self, name: str, *, will_build: bool) -> _Base:
         # A build owns the files of its folder, so it could change every release that shares one.
         claim = self._claim(name)
         may_link = claim is not None and not claim.has_build and not will_build
@@ -183,7 +183,7 @@ class Releases:
         return _Base(Tree(folder), self._state.manifests.files_of(folder), may_link)
 
     @contextmanager
-    def _copying(self) -> Generator["_Copy"]:
+    def _copying(self) -> Generator[_Copy]:
         copy = self._copy
         if copy is None or copy.is_finished:
             raise Rejected("No copy is in progress. Run the command again.")

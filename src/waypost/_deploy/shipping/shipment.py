@@ -450,7 +450,7 @@ def _on_each(
     An executor would make Ctrl-C wait for its threads, which end only with their connections.
     """
 
-    def run(name: str, outcome: "queue.SimpleQueue[tuple[_T] | Exception]") -> None:
+    def run(name: str, outcome: queue.SimpleQueue[tuple[_T] | Exception]) -> None:
         try:
             outcome.put((work(name, machines[name]),))
         except Exception as error:  # noqa: BLE001  (the caller raises it)

@@ -76,7 +76,7 @@ class Http1Client(BatchedConnection):
         if self.reader.error:
             self.fail(StreamError("invalid", self.reader.error))
 
-    def end_stream(self, stream: "_Stream") -> None:
+    def end_stream(self, stream: _Stream) -> None:
         """Reuse or close the connection, after both messages have ended."""
         response = stream.response
         assert response is not None

@@ -184,7 +184,7 @@ class Http1Server(BatchedConnection):
         else:
             self.stream.receiver.on_writable()
 
-    def end_stream(self, stream: "_Stream") -> None:
+    def end_stream(self, stream: _Stream) -> None:
         """Continue with the next request or close, after a complete response."""
         request = stream.request
         reader = self._reader
@@ -201,7 +201,7 @@ class Http1Server(BatchedConnection):
         if self._parts or reader.error or not self.is_reading:
             self.loop.call_soon(self.deliver)  # Other connections get a turn first.
 
-    def _close_after_response(self, stream: "_Stream") -> None:
+    def _close_after_response(self, stream: _Stream) -> None:
         """Close at once, or after ``_LINGER_S`` if the client may still be sending."""
         self.is_finished = True
         has_more_input = self._parts or self._reader.error
@@ -215,7 +215,7 @@ class Http1Server(BatchedConnection):
         else:
             self.close()
 
-    def break_off(self, stream: "_Stream") -> None:
+    def break_off(self, stream: _Stream) -> None:
         """Close the connection, so that an incomplete response cannot look complete."""
         self._detach(stream)
         self.is_finished = True
@@ -224,13 +224,13 @@ class Http1Server(BatchedConnection):
         else:
             self.close()
 
-    def take_over(self, stream: "_Stream") -> TunnelEnd:
+    def take_over(self, stream: _Stream) -> TunnelEnd:
         self._detach(stream)
         self.is_finished = True
         self._reader.close()
         return TunnelEnd.taking_over(self, self._reader.unparsed)
 
-    def _detach(self, stream: "_Stream") -> None:
+    def _detach(self, stream: _Stream) -> None:
         self.stream = None
         self.open_connections.requests -= 1
         del stream.receiver  # The receiver refers to its stream.

@@ -61,7 +61,7 @@ class Http2Client(Http2Connection):
         open_connections: Connections,
         scheme: bytes,
         unused_s: float,
-        connect_again: Callable[[], Awaitable["Http2Client"]],
+        connect_again: Callable[[], Awaitable[Http2Client]],
     ) -> None:
         """Prepare a connection, which closes itself after ``unused_s`` without traffic.
 

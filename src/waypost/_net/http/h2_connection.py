@@ -99,7 +99,7 @@ class Http2Stream:
     reset_code = ErrorCode.INTERNAL_ERROR
     """The code with which a server's ``abort`` resets the stream."""
 
-    def __init__(self, connection: "Http2Connection", stream_id: int) -> None:
+    def __init__(self, connection: Http2Connection, stream_id: int) -> None:
         self._connection = connection
         self.id = stream_id
         """The stream's id, or 0 until a client has sent its head."""

@@ -105,7 +105,7 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Replace msgspec's method, with which Rich would show every field."""
         return [("addresses", self.addresses)]
 
-    def present(self) -> "ConnectionString":
+    def present(self) -> ConnectionString:
         """Return the up-to-date connection string.
 
         If the string was loaded from a file, read the file again, because the token may have been

@@ -129,12 +129,12 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return self.issuer, self.jwks_file, self.jwks_url, self.ca_file, self.token_file
 
     @property
-    def without_precedents(self) -> "TrustRule":
+    def without_precedents(self) -> TrustRule:
         """The rule without its precedents, which logins change and tokens must not depend on."""
         return msgspec.structs.replace(self, precedents=())
 
     @property
-    def without_catalog_state(self) -> "TrustRule":
+    def without_catalog_state(self) -> TrustRule:
         """The rule as an admin has defined it, with its claims as pairs."""
         return msgspec.structs.replace(self, claims=self.globs, serial=0, since=0, precedents=())
 

@@ -826,7 +826,7 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
                 entries[kind, name] = entry
         return entries
 
-    def with_entries(self, entries: dict[EntryKey, Entry]) -> "Apply":
+    def with_entries(self, entries: dict[EntryKey, Entry]) -> Apply:
         """Return the command with other entries."""
         tables: dict[str, Any] = {kind: {} for kind in get_args(EntryKind)}
         for (kind, name), entry in entries.items():

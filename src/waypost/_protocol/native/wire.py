@@ -368,7 +368,7 @@ class Services(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     age_ms: int
     source: Source
-    services: list["ServiceSummary"]
+    services: list[ServiceSummary]
 
 
 class ServiceSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):

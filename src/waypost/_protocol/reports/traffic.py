@@ -162,7 +162,7 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     redirects: int = 0
     """The attempts that were answered with a 3xx status other than 304."""
 
-    def add(self, other: "Counts") -> None:
+    def add(self, other: Counts) -> None:
         """Add the attempts of another period or consumer."""
         self.requests += other.requests
         self.errors += other.errors

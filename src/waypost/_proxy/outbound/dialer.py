@@ -143,7 +143,7 @@ class Dialer:
         tls = TlsTransport(context, to.mutual_tls.server_name, is_mutual=True)
         try:
             await self._shake_hands(tls, to)
-        except (ssl.SSLError, ConnectionResetError):
+        except ssl.SSLError, ConnectionResetError:
             # The inbound proxy takes a caller that is silent for ``SILENCE_S`` for a plaintext one,
             # and passes on the greeting of a server such as MySQL. That breaks the handshake, so
             # try again if the hello may have been that late.
@@ -171,7 +171,7 @@ class _ToInboundProxy(ReusableTls):
         open_connections: Connections,
         tls: TlsTransport,
         to: Destination,
-        spares: dict["_ToInboundProxy", None],
+        spares: dict[_ToInboundProxy, None],
     ) -> None:
         super().__init__(open_connections, tls)
         self.to = to

@@ -232,7 +232,7 @@ def _is_prefetch(request: Request) -> bool:
 
 def page_request_of(
     request: Request, service: LiveService, own_pages: OwnPages, *, has_key: bool
-) -> "PageRequest | None":
+) -> PageRequest | None:
     """Remove the proxy's cookies from a request. Return None if it needs no other treatment.
 
     ``has_key`` is True if the call has an affinity key. The cookies are then ignored, because the

@@ -99,7 +99,7 @@ class Http1Pool(Pool):
 
     def take(
         self, endpoint: TrackedEndpoint, checks_age: bool, /, can_wait: bool = False
-    ) -> "PooledConnection | None":
+    ) -> PooledConnection | None:
         """Return an idle connection that the instance is unlikely to be closing.
 
         With ``can_wait``, the result may be a connection that must first pass ``stays_open``.
@@ -125,7 +125,7 @@ class Http1Pool(Pool):
 
     async def acquire(
         self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
-    ) -> "PooledConnection":
+    ) -> PooledConnection:
         while connection := self.take(endpoint, checks_age, can_wait=True):
             if await connection.stays_open():
                 return connection
@@ -208,7 +208,7 @@ class Http2Pool(Pool):
         self._streams_max = inf
         """The concurrent streams that the latest connection allows, or infinity before any."""
 
-    def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> "Http2Client | None":
+    def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> Http2Client | None:
         for connection in self._connections:
             if connection.has_room:
                 return connection
@@ -216,7 +216,7 @@ class Http2Pool(Pool):
 
     async def acquire(
         self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
-    ) -> "Http2Client":
+    ) -> Http2Client:
         """Return a connection with room for a stream. Concurrent calls share a new connection.
 
         If other calls have filled the new connection first, this call waits for a further one.
@@ -233,7 +233,7 @@ class Http2Pool(Pool):
                 return opened
         return connection
 
-    async def _open(self, limit_s: float) -> "Http2Client":
+    async def _open(self, limit_s: float) -> Http2Client:
         """Add a new connection to the pool, and forget those that are no longer usable."""
         connection = await self._connect(limit_s)
         self._connections = [other for other in self._connections if other.is_usable]
@@ -241,7 +241,7 @@ class Http2Pool(Pool):
         self._streams_max = connection.streams_max
         return connection
 
-    async def _connect(self, limit_s: float = _OPENING_S) -> "Http2Client":
+    async def _connect(self, limit_s: float = _OPENING_S) -> Http2Client:
         """Open a connection within ``_OPENING_S``. ``limit_s`` is only a hint for the dialer."""
         from waypost._net.http.h2_client import Http2Client  # It imports ngh2.
 
@@ -265,7 +265,7 @@ class Http2Pool(Pool):
 class _Opening:
     """A connection that is being opened, and for which several calls may wait."""
 
-    def __init__(self, task: "asyncio.Task[Http2Client]", expected_streams: float) -> None:
+    def __init__(self, task: asyncio.Task[Http2Client], expected_streams: float) -> None:
         """Accept one waiting call for each stream that the connection is expected to allow."""
         self._task = task
         self._places_left = expected_streams
@@ -276,13 +276,13 @@ class _Opening:
         """Whether a further call should wait for this connection, instead of opening another."""
         return not self._task.done() and self._places_left != 0
 
-    async def wait(self) -> "Http2Client":
+    async def wait(self) -> Http2Client:
         self._places_left -= 1
         await asyncio.wait((self._task,))  # Canceling this call must not cancel the shared task.
         return self._task.result()
 
 
-def _retrieve_error(task: "asyncio.Task[Http2Client]") -> None:
+def _retrieve_error(task: asyncio.Task[Http2Client]) -> None:
     """Keep asyncio from logging the error of a task for which no call waits anymore."""
     if not task.cancelled():
         task.exception()

@@ -52,7 +52,7 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     assert index > catalog.revision, (index, catalog.revision)
     try:
         return _apply_entry(catalog, index, batch)
-    except (FailedEntry, MemoryError):
+    except FailedEntry, MemoryError:
         raise
     except Exception as error:  # No single command has failed, so name all of them.
         raise FailedEntry(index, batch.parts, error) from error

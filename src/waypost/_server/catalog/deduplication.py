@@ -282,7 +282,7 @@ class Origins:
         writes = batch.parts
         protocols = batch.protocols or [""] * len(writes)
         if not batch.origins:
-            return list(starmap(run, zip(writes, protocols, strict=True))), {}
+            return list(map(run, writes, protocols, strict=True)), {}
 
         windows = self._windows
         is_read = self.is_read

@@ -112,7 +112,7 @@ class Records:
             end = self._starts[number + 1]
             yield self._names[number], self._rows[start:end]
 
-    def only(self, is_wanted: Callable[[ServiceName], bool]) -> "Records":
+    def only(self, is_wanted: Callable[[ServiceName], bool]) -> Records:
         """Return the records of the services for which ``is_wanted`` returns True."""
         subset = copy(self)
         subset._included = [number for number in self._included if is_wanted(self._names[number])]

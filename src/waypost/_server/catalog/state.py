@@ -389,7 +389,7 @@ class Catalog:
         self.origins.is_read = has_other_captures
         self.keys.is_read = has_other_captures
 
-    def overlaid(self) -> "Catalog":
+    def overlaid(self) -> Catalog:
         """Return a copy-on-write view of the catalog for the dry run of a transaction.
 
         The view does not include keys or lock sessions.

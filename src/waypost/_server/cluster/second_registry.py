@@ -69,7 +69,7 @@ async def send_claim(address: str, claim: Claim, keys: NodeKeys) -> None:
         host, port = split_host_port(address)
         try:
             await send(keys.tls.dial_arguments)
-        except (ssl.SSLError, ConnectionResetError):
+        except ssl.SSLError, ConnectionResetError:
             await send({})
 
 

@@ -289,7 +289,7 @@ class SiteLink:
             async with asyncio.timeout(CATCH_UP_S):
                 await connection.request(wire.RESOLVE, wire.encode(read))
                 await self._receive_delayed_changes(connection)
-        except (TimeoutError, WaypostError):
+        except TimeoutError, WaypostError:
             raise TooStale(
                 f"Site {site.name} did not confirm that the local copy is current. Try again, or "
                 "use the default consistency."

@@ -134,7 +134,7 @@ class SnapshotSender:
         self._transfers[nid] = transfer
         transfer.task = asyncio.get_running_loop().create_task(self._run(transfer, index, epoch))
 
-    async def _run(self, transfer: "_OutgoingSnapshot", index: int, epoch: Epoch) -> None:
+    async def _run(self, transfer: _OutgoingSnapshot, index: int, epoch: Epoch) -> None:
         """Run a transfer after a delay that grows with each attempt, and report the outcome."""
         delay_s = self._count_attempt(transfer.nid, index)
 
@@ -280,7 +280,7 @@ class _OutgoingSnapshot:
         )
         return peer_frames.encode(begin)
 
-    async def _send_chunks(self, reader: "_ChunkReader") -> None:
+    async def _send_chunks(self, reader: _ChunkReader) -> None:
         """Send the chunks from the requested offset to the end, or until the transfer aborts."""
         offset = await asyncio.to_thread(reader.skip_to, self._wanted_offset)
         while self._outcome is None:
@@ -464,7 +464,7 @@ class SnapshotReceiver:
         log.info("Receiving the snapshot at index %d from node %s.", snap.index, self._name_of(src))
         self._request_chunk(self._incoming)
 
-    def _request_chunk(self, incoming: "_IncomingSnapshot") -> None:
+    def _request_chunk(self, incoming: _IncomingSnapshot) -> None:
         """Request the next chunk, which also acknowledges all earlier ones."""
         incoming.requested_s = time.monotonic()
         want = StreamWant(incoming.stream, incoming.offset)

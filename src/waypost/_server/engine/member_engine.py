@@ -304,7 +304,7 @@ class MemberEngine:
         """Enter this node's first epoch, after creating a cluster or joining an existing one."""
         self.runner.feed(self._member.begin_epoch, epoch)
 
-    def snapshot(self) -> "asyncio.Task[None]":
+    def snapshot(self) -> asyncio.Task[None]:
         return self._snapshots.begin()
 
     async def stop(self) -> None:

@@ -160,7 +160,7 @@ class MemberRunner:
     # Passing events to the member
 
     def feed(
-        self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
+        self, method: Callable[Concatenate[int, P], None], *args: P.args, **options: P.kwargs
     ) -> None:
         """Call ``method(now, *args, **options)``, and then run the work that results from it.
 
@@ -183,7 +183,7 @@ class MemberRunner:
             raise
 
     def feed_unless_stopping(
-        self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
+        self, method: Callable[Concatenate[int, P], None], *args: P.args, **options: P.kwargs
     ) -> None:
         if not self.is_stopping:
             self.feed(method, *args, **options)

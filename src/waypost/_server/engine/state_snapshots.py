@@ -196,7 +196,7 @@ class OwnSnapshots:
             return False
         return driver.member.status.durable >= driver.applied
 
-    def begin(self) -> "asyncio.Task[None]":
+    def begin(self) -> asyncio.Task[None]:
         """Return a task that writes a durable snapshot and then truncates the log."""
         if self._task is None:
             self._driver.applied_bytes = 0
@@ -210,7 +210,7 @@ class OwnSnapshots:
             self._task.add_done_callback(self._done)
         return self._task
 
-    def _done(self, task: "asyncio.Task[None]") -> None:
+    def _done(self, task: asyncio.Task[None]) -> None:
         """Record the result of a snapshot task, and schedule a retry if it failed."""
         self._task = None
         if task.cancelled():

@@ -128,7 +128,7 @@ class Channels:
 
     async def call(
         self, index: int, method: str, request: bytes, token: str
-    ) -> "tuple[grpc.Call, bytes]":
+    ) -> tuple[grpc.Call, bytes]:
         """Make one gRPC call, and return the finished call object and the response.
 
         The response is empty if the call failed.
@@ -163,11 +163,11 @@ class Channels:
 
     async def streaming_method(
         self, index: int, method: str
-    ) -> "grpc.UnaryStreamMultiCallable[bytes, bytes]":
+    ) -> grpc.UnaryStreamMultiCallable[bytes, bytes]:
         """Return a function that starts a call whose responses ``messages_of`` can read."""
         return (await self._channel(index)).unary_stream(method)
 
-    async def _channel(self, index: int) -> "grpc.Channel":
+    async def _channel(self, index: int) -> grpc.Channel:
         """Return the channel to an endpoint, and open it if necessary.
 
         The host name is resolved here, because gRPC would count its lookup toward the timeout of
@@ -212,7 +212,7 @@ class Channels:
         return f"etcd at {self.urls[index]}"
 
 
-async def messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
+async def messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes]:
     """Yield the messages of a streaming gRPC call.
 
     Reading from the call blocks, so a separate thread reads the messages into a bounded buffer.
@@ -270,7 +270,7 @@ def _parse_endpoint(endpoint: str) -> _Target:
     return _Target(parts.hostname, parts.port or _DEFAULT_PORT, is_secure=parts.scheme == "https")
 
 
-def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
+def _credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
     if bool(settings.cert) != bool(settings.key):
         raise Invalid(
             "An etcd client certificate and its key must be specified together.", field="etcd"
@@ -291,7 +291,7 @@ def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
     try:
         if ca is not None:
             context.load_verify_locations(cadata=ca.decode("ascii", "ignore"))
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         raise Invalid(
             f"{settings.ca} is empty or damaged. Use a file with CA certificates in PEM format.",
             field="etcd",

@@ -216,7 +216,7 @@ class EtcdClient:
         while True:
             try:
                 return await self._call(method, request)
-            except (TimedOut, Overloaded):
+            except TimedOut, Overloaded:
                 if loop.time() >= deadline:
                     raise
             failures += 1
@@ -318,11 +318,11 @@ class _Authenticator:
                 return self._settings.renewed_password() or self._password
         return self._password
 
-    async def _authenticate(self, index: int, password: str) -> "tuple[grpc.Call, bytes]":
+    async def _authenticate(self, index: int, password: str) -> tuple[grpc.Call, bytes]:
         request = rpc.authenticate_request(self._settings.user, password)
         return await self._channels.call(index, rpc.AUTHENTICATE, request, "")
 
-    def discard_if_refused(self, call: "grpc.Call", token: str) -> bool:
+    def discard_if_refused(self, call: grpc.Call, token: str) -> bool:
         """Discard the auth token if etcd has rejected it, and return True in that case.
 
         The token is also discarded after a timeout, but the result is then False. A token contains
@@ -343,7 +343,7 @@ def _retrieve_error(task: asyncio.Task[str]) -> None:
         task.exception()
 
 
-def _translate_error(call: "grpc.Call", channels: Channels, index: int) -> WaypostError:
+def _translate_error(call: grpc.Call, channels: Channels, index: int) -> WaypostError:
     """Return the Waypost error for a failed call to the endpoint ``index``.
 
     If the failure suggests that the endpoint is down, also switch to the next endpoint.

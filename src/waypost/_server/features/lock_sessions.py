@@ -150,7 +150,7 @@ class LockSessionOperations:
         if session.node != node.name:
             try:
                 await node.peers.forward_renewal(session.node, session_id)
-            except (Unavailable, UnknownSession):
+            except Unavailable, UnknownSession:
                 # The owning node is unreachable or is expiring the session. This node takes over
                 # the session below.
                 pass

@@ -44,7 +44,7 @@ class Webhooks:
             check = _request(url, origin, "")
             validate_check(check)
             host = endpoint_of(check).host
-        except (Invalid, ValueError):
+        except Invalid, ValueError:
             raise Invalid(
                 f"The value of {field} is not a valid URL. Use at most {TARGET_CHARS_MAX} "
                 "characters that start with http:// or https://.",
@@ -64,7 +64,7 @@ class Webhooks:
                 "checks may reach, or add its network to --check-allow on every node.",
                 field=field,
             ) from None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             raise Invalid(
                 f"This node cannot resolve the host in {field}. Check the spelling, and the node's "
                 "name server.",

@@ -425,7 +425,7 @@ def lost_secret(path: Path, what: str) -> CorruptData:
 def _load_secret(path: Path) -> ClusterSecret:
     try:
         return read_cluster_secret(path)
-    except (Invalid, UnicodeError):
+    except Invalid, UnicodeError:
         raise lost_secret(path, "is damaged") from None
 
 
@@ -435,7 +435,7 @@ def _load_key(path: Path) -> ec.EllipticCurvePrivateKey:
         create_private(path, key_pem(generate_key()))
     try:
         key = load_pem_private_key(path.read_bytes(), None)
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise lost_key(path, "is damaged") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise lost_key(path, "is damaged")

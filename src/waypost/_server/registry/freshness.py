@@ -80,11 +80,11 @@ class Freshness:
         engine = self._engine
         return engine is not None and self.age_ms() > CUT_OFF_MS and not engine.has_external_quorum
 
-    def barrier(self) -> "asyncio.Future[None]":
+    def barrier(self) -> asyncio.Future[None]:
         """Wait until every entry committed before this call has been applied on this node."""
         requested_ns = self._clock()
 
-        def note_freshness(done: "asyncio.Future[None]") -> None:
+        def note_freshness(done: asyncio.Future[None]) -> None:
             if not done.cancelled() and done.exception() is None:
                 self._fresh_ns = max(self._fresh_ns, requested_ns)
 
@@ -160,7 +160,7 @@ class LinearizableReads:
         self._failure: WaypostError | None = None
         """The error from ``refuse_all``, with which every later read fails."""
 
-    def barrier(self) -> "asyncio.Future[None]":
+    def barrier(self) -> asyncio.Future[None]:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.join(future)
         return future

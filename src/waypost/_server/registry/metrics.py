@@ -20,7 +20,7 @@ class Definition(NamedTuple):
     help: str
     labels: tuple[str, ...] = ()
 
-    def with_samples(self, samples: Samples | float) -> "Metric":
+    def with_samples(self, samples: Samples | float) -> Metric:
         """Return the metric with its samples, or with its value if it has no labels."""
         if not isinstance(samples, list):
             samples = [({}, samples)]

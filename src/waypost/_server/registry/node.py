@@ -351,7 +351,7 @@ class Node:
         """
         return self.freshness.is_cut_off()
 
-    def barrier(self) -> "asyncio.Future[None]":
+    def barrier(self) -> asyncio.Future[None]:
         """Wait until every entry committed before this call has been applied on this node."""
         return self.freshness.barrier()
 

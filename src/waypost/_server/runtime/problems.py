@@ -178,7 +178,7 @@ class Problems:
         else:
             loop.default_exception_handler(context)
 
-    def watch(self, task: "asyncio.Task[None]", name: str) -> "asyncio.Task[None]":
+    def watch(self, task: asyncio.Task[None], name: str) -> asyncio.Task[None]:
         """Report a problem if a background task ends with an exception. Return the task."""
 
         def check(_: object) -> None:

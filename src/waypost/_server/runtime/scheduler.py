@@ -261,7 +261,7 @@ class Wakeup(asyncio.Future[None]):
         self._resume: tuple[Callable[[Any], object], Context] | None = None
         """The awaiting task's callback and context. ``_run`` calls it instead of the loop."""
 
-    def wake(self) -> "Wakeup":
+    def wake(self) -> Wakeup:
         """Queue the task to be resumed, unless it is already queued, and return this future."""
         if not self._is_queued:
             self._is_queued = True

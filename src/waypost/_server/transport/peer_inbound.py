@@ -79,7 +79,7 @@ class InboundPeers:
         """The time of the last frame on each peer's latest closed connection, by name."""
         self._unfinished_bytes = 0
 
-    def open_connections(self) -> list["InboundConnection"]:
+    def open_connections(self) -> list[InboundConnection]:
         """Return the current connections, and the replaced ones that are still open."""
         return [*self.current.values(), *self._replaced]
 
@@ -109,7 +109,7 @@ class InboundPeers:
     # Callbacks from the connections
 
     def on_frames(
-        self, connection: "InboundConnection", frames: list[tuple[int, int, bytes]]
+        self, connection: InboundConnection, frames: list[tuple[int, int, bytes]]
     ) -> None:
         """Update the peer's last contact time, and pass on the frames, except for a lone ping."""
         self.last_contact_ns[connection.hello.nid] = self._clock()
@@ -130,7 +130,7 @@ class InboundPeers:
                 largest = max(unexpected, key=lambda connection: connection.unfinished_bytes)
                 largest.abort()
 
-    def remove(self, connection: "InboundConnection") -> None:
+    def remove(self, connection: InboundConnection) -> None:
         nid = connection.hello.nid
         self._replaced.discard(connection)
         if self.current.get(nid) is connection:

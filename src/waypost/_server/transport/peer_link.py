@@ -78,13 +78,13 @@ class LinkManager(Protocol):
     def handshake_rejected(self, error: Invalid) -> None:
         """Handle the peer's rejection of the handshake."""
 
-    def link_up(self, link: "PeerLink") -> None:
+    def link_up(self, link: PeerLink) -> None:
         """Handle a successful handshake."""
 
-    def link_down(self, link: "PeerLink") -> None:
+    def link_down(self, link: PeerLink) -> None:
         """Handle the loss of an established connection."""
 
-    def link_refused(self, link: "PeerLink") -> None:
+    def link_refused(self, link: PeerLink) -> None:
         """Handle the first "connection refused" error after ``link_down``."""
 
     def random(self) -> float:

@@ -139,7 +139,7 @@ class NativePort:
 class _WaitingConnection(asyncio.Protocol):
     """A placeholder protocol that buffers incoming data until the node installs a handler."""
 
-    def __init__(self, waiting: "dict[_WaitingConnection, None]") -> None:
+    def __init__(self, waiting: dict[_WaitingConnection, None]) -> None:
         self._waiting = waiting
         self._received = bytearray()
         self._transport: asyncio.Transport

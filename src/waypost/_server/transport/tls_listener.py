@@ -304,7 +304,7 @@ class TlsListener:
         for _ in range(_ACCEPTS_AT_ONCE):
             try:
                 client, address = self._listener.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:  # For example, the process is out of file descriptors.
                 log.warning("Cannot accept connections: %s", error)
@@ -345,7 +345,7 @@ class TlsListener:
         self._forget(oldest)
         oldest.cancel()
 
-    def _forget(self, task: "asyncio.Task[None]") -> None:
+    def _forget(self, task: asyncio.Task[None]) -> None:
         network = self._setups.pop(task, None)
         if network is not None:
             add_count(self._setups_by_network, network, -1)

@@ -22,7 +22,7 @@ _options: dict[str, Any] = {}
 """The options of all calls so far. The patches read them when a server starts."""
 
 
-def instrument(name: str | None = None, **options: "Unpack[HookOptions]") -> None:
+def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
     """Call hosts that end in ``.waypost`` by name, and register the server in this process.
 
     This function does for one process what ``waypost run`` does for a program. Call it before the

@@ -18,7 +18,7 @@ def install(module: Any, name: str) -> None:
 class _CallOnLoad:
     """An object that calls a function when it is unpickled."""
 
-    def __init__(self, function: "partial[None]") -> None:
+    def __init__(self, function: partial[None]) -> None:
         self._function = function
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -42,7 +42,7 @@ _WARNING_LOOKS: Final = 8
 """The number of looks before a process counts as a script. They outlast any start of a server."""
 
 
-def declare(name: str, options: HookOptions) -> "AppHook":
+def declare(name: str, options: HookOptions) -> AppHook:
     """Return the hook for a name and its options.
 
     An application factory may run many times, so an identical hook of this process is reused.

@@ -9,7 +9,7 @@ from waypost._calls.open_body import OpenBody
 def _reporting_read(name: str) -> Any:
     """Return the read method ``name`` of a response, which also reports to its ``OpenBody``."""
 
-    def read(self: "ReportingResponse", *arguments: Any, **options: Any) -> Any:
+    def read(self: ReportingResponse, *arguments: Any, **options: Any) -> Any:
         method = getattr(super(ReportingResponse, self), name)
         body = self.open_body
         if body is None:

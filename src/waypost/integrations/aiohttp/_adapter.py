@@ -305,7 +305,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             if self.limit_s != inf:
                 sending = self._await_within_limit(sending, attempt)
             response = await sending
-        except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
+        except aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError:
             _note_lost_connection(attempt)
             raise
         finally:

@@ -133,7 +133,7 @@ class UseTransport(asyncio.Transport):
         if has_ended or failure:
             self._end(failure)
 
-    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self._is_closing:
             return
         for frame in frames_of(data):

@@ -86,7 +86,7 @@ async def _run_rpc(
     return await perform(call)
 
 
-async def _run_stream(opened: "asyncio.Future[Any]", call: AioGrpcCall) -> None:
+async def _run_stream(opened: asyncio.Future[Any], call: AioGrpcCall) -> None:
     """Open a stream, pass it to ``opened``, and wait until the stream ends."""
     stream = StreamOrFuture(call)
     grpc_call = None
@@ -131,7 +131,7 @@ async def _fails_to_connect(channel: grpc.aio.Channel, timeout_s: float | None) 
     return state is grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
 
-def _complete(future: "asyncio.Future[Any]", result: Any) -> None:
+def _complete(future: asyncio.Future[Any], result: Any) -> None:
     """Complete a future with a value, an exception or a cancellation."""
     if future.done():
         return
@@ -144,7 +144,7 @@ def _complete(future: "asyncio.Future[Any]", result: Any) -> None:
         future.set_result(result)
 
 
-def _copy_outcome(future: "asyncio.Future[Any]", task: "asyncio.Task[Any]") -> None:
+def _copy_outcome(future: asyncio.Future[Any], task: asyncio.Task[Any]) -> None:
     """Complete a future in the way that a task has ended."""
     if task.cancelled():
         _complete(future, asyncio.CancelledError())

@@ -122,7 +122,7 @@ def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:
         are_methods = all(hasattr(method, "unary_unary") for method in registered.values())
         if are_handlers and are_methods:
             return generic, registered
-    except (AttributeError, KeyError, ValueError):
+    except AttributeError, KeyError, ValueError:
         pass
 
     warn_of_missing(

@@ -68,7 +68,7 @@ def channel(
     return _instrumented(named)
 
 
-def _instrumented(named: "SyncChannel") -> grpc.Channel:
+def _instrumented(named: SyncChannel) -> grpc.Channel:
     """Wrap a channel in the interceptors that a tracer adds to every blocking channel.
 
     OpenTelemetry and Sentry patch ``grpc.insecure_channel`` to return a wrapped channel. Their

@@ -28,7 +28,7 @@ def serve(
     name: str,
     *,
     port: int,
-    load: "LoadInterceptor | None" = None,
+    load: LoadInterceptor | None = None,
     stop_grace: float = STOP_GRACE_S,
     **options: Unpack[ServeOptions],
 ) -> None:

@@ -36,7 +36,7 @@ async def serve(
     name: str,
     *,
     port: int,
-    load: "LoadInterceptor | None" = None,
+    load: LoadInterceptor | None = None,
     stop_grace: float = STOP_GRACE_S,
     **options: Unpack[ServeOptions],
 ) -> None:

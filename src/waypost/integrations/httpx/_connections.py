@@ -64,7 +64,7 @@ def _record_response_time(response: Any) -> Any:
             extra_info = _ExtraInfo(extra_info)
             stream.get_extra_info = extra_info
         extra_info.responded_s = monotonic()
-    except (KeyError, AttributeError):  # A mocked response has no real stream.
+    except KeyError, AttributeError:  # A mocked response has no real stream.
         pass
     return response
 

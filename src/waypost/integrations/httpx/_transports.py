@@ -157,10 +157,10 @@ class _AnyTransport:
             "from httpx or httpx2."
         )
 
-    def _twins_of(self, transport_class: "type[_AnyTransport]") -> list[Any]:
+    def _twins_of(self, transport_class: type[_AnyTransport]) -> list[Any]:
         return [twin for twin in self._twins.values() if isinstance(twin, transport_class)]
 
-    def _take_all(self, twin_class: "type[_AnyTransport]") -> list[Any]:
+    def _take_all(self, twin_class: type[_AnyTransport]) -> list[Any]:
         """Return everything that closing this transport must close, and forget the pools.
 
         The caller closes in one way, blocking or async, so it gets only twins of ``twin_class``.

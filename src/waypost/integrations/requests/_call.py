@@ -22,7 +22,7 @@ from waypost.integrations.urllib3._connections import InstanceManager
 def send_by_name(
     adapter: HTTPAdapter,
     router: CallRouter,
-    pools: "InstancePools[InstanceAdapter]",
+    pools: InstancePools[InstanceAdapter],
     request: requests.PreparedRequest,
     options: Mapping[str, Any],
 ) -> requests.Response | None:

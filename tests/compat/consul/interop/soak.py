@@ -59,7 +59,7 @@ class Watcher:
 
     path = ""
 
-    def __init__(self, soak: "Soak") -> None:
+    def __init__(self, soak: Soak) -> None:
         self._soak = soak
         self.shown: Any = None
         self.index = 0
@@ -69,7 +69,7 @@ class Watcher:
         while True:
             try:
                 await self._request()
-            except (httpx2.HTTPError, OSError):
+            except httpx2.HTTPError, OSError:
                 await asyncio.sleep(RETRY_S)
 
     def has_received(self, service: str, state: dict[str, str]) -> bool:
@@ -107,7 +107,7 @@ class Watcher:
 class ServiceWatcher(Watcher):
     """Follows the instances of one service."""
 
-    def __init__(self, soak: "Soak", service: str) -> None:
+    def __init__(self, soak: Soak, service: str) -> None:
         super().__init__(soak)
         self._service = service
         self.path = f"health/service/{service}"

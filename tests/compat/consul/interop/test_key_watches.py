@@ -129,7 +129,7 @@ async def test_key_watches_miss_no_change_while_nodes_fail(
 
 
 async def follow_up(
-    followers: list[Follower], running: list["asyncio.Task[None]"], writer: Writer
+    followers: list[Follower], running: list[asyncio.Task[None]], writer: Writer
 ) -> None:
     """Wait until every follower has the final state, without a further write."""
 

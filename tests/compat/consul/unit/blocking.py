@@ -25,7 +25,7 @@ async def index_of(server: LocalServer, path: str) -> int:
 
 async def begin(
     server: LocalServer, path: str, index: int | None = None
-) -> "asyncio.Task[httpx2.Response]":
+) -> asyncio.Task[httpx2.Response]:
     """Start a query for the changes after ``index`` or after now, and wait until it is blocked."""
     if index is None:
         index = await index_of(server, path)
@@ -37,7 +37,7 @@ async def begin(
     return task
 
 
-async def is_still_blocked(server: LocalServer, task: "asyncio.Task[httpx2.Response]") -> bool:
+async def is_still_blocked(server: LocalServer, task: asyncio.Task[httpx2.Response]) -> bool:
     """Return True if the changes so far have not ended the only query.
 
     The round trip is handled after any query that an earlier change has woken.

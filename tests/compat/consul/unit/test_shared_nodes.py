@@ -39,7 +39,7 @@ class Tenant:
         self.token = token
 
     @classmethod
-    async def create(cls, server: LocalServer, name: str, **grants: Any) -> "Tenant":
+    async def create(cls, server: LocalServer, name: str, **grants: Any) -> Tenant:
         return cls(server, await allow(server, name, **{"keys": (f"{name}/",)} | grants))
 
     async def put(self, path: str, body: object = None, status: int = 200) -> httpx2.Response:

@@ -472,6 +472,6 @@ def sync_of(one: Server, other: Server, *options: str) -> Program:
     return Program(directory, [*WAYPOST, "sync", "--from", one.url, "--to", other.url, *options])
 
 
-def run_sync(one: Server, other: Server, *options: str) -> "subprocess.CompletedProcess[str]":
+def run_sync(one: Server, other: Server, *options: str) -> subprocess.CompletedProcess[str]:
     command = [*WAYPOST, "sync", *options, "--from", one.url, "--to", other.url]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

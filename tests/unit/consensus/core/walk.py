@@ -32,7 +32,7 @@ class InvariantViolation(AssertionError):
 class CheckedHost(Host):
     """A host that compares its applied entries with those of the other hosts."""
 
-    walk: "Walk"
+    walk: Walk
     offset = 0
 
     def on_applied(self, entry: Entry) -> None:

@@ -82,7 +82,7 @@ def after_write(boot: Boot, write: Write) -> Boot:
 class Node:
     """A member with its disk and the entries that it has applied."""
 
-    def __init__(self, cluster: "Cluster", nid: Nid) -> None:
+    def __init__(self, cluster: Cluster, nid: Nid) -> None:
         self.cluster = cluster
         self.nid = nid
         self.disk = Disk()
@@ -185,7 +185,7 @@ class ExternalLogs:
     Each node's requests and responses arrive in order. Partitions between nodes do not affect them.
     """
 
-    def __init__(self, cluster: "Cluster") -> None:
+    def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.logs: dict[tuple[int, Ballot], list[tuple[int, bytes, ExternalCore | None, int]]] = {}
         self.cores: dict[Nid, tuple[Epoch, ExternalCore]] = {}
@@ -261,7 +261,7 @@ class Cluster:
     def __init__(
         self,
         seed: int = 0,
-        make_core: Callable[["Cluster", Nid, Epoch, Boot, bool], Core] | None = None,
+        make_core: Callable[[Cluster, Nid, Epoch, Boot, bool], Core] | None = None,
     ) -> None:
         self.rng = random.Random(seed)
         self.now: Ns = 0

@@ -227,7 +227,7 @@ class Walk:
         )
         try:
             cluster.change(node.nid, engine, *new_members, first_leader=first)
-        except (Invalid, Unavailable):
+        except Invalid, Unavailable:
             return
         self.changes += 1
 
@@ -245,7 +245,7 @@ class Walk:
         if node is not None and node.status.peers:
             try:
                 node.member.transfer(self.cluster.now, self.rng.choice(list(node.status.peers)))
-            except (Invalid, Unavailable):
+            except Invalid, Unavailable:
                 return
             node.drain()
 

@@ -92,7 +92,7 @@ class LogMachine(RuleBasedStateMachine):
             self.acknowledged = max(self.acknowledged, self.wal.write(self.waiting))
         except ReadOnly:
             self.boundaries.pop()
-        except (PowerLost, StorageFailed):
+        except PowerLost, StorageFailed:
             self.is_dead = True
         else:
             self.waiting = []
@@ -171,7 +171,7 @@ class LogMachine(RuleBasedStateMachine):
             operation()
         except ReadOnly:
             return False
-        except (PowerLost, StorageFailed):
+        except PowerLost, StorageFailed:
             self.is_dead = True
             return False
         return True

@@ -308,7 +308,7 @@ async def test_native_api_responds_to_every_request(
         for variant in variants(body, values):
             try:
                 frame_id = peer.request(kind, msgspec.Raw(wire.encode(variant)))
-            except (OverflowError, UnicodeEncodeError):
+            except OverflowError, UnicodeEncodeError:
                 continue  # MessagePack cannot represent the value.
             while (await peer.frame())[1] != frame_id:
                 pass

@@ -20,7 +20,7 @@ async def scenario() -> AsyncIterator[tuple[LinearizableReads, list[int]]]:
     yield LinearizableReads(requests.append, asyncio.get_running_loop()), requests
 
 
-async def start_read(rounds: LinearizableReads) -> "asyncio.Future[None]":
+async def start_read(rounds: LinearizableReads) -> asyncio.Future[None]:
     """Start a read, and let its round begin unless another round is in progress."""
     task = rounds.barrier()
     for _ in range(3):

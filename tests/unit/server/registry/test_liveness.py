@@ -41,7 +41,7 @@ HOLD_S = 300
 class Provider:
     """The connection of a provider, which responds to pings unless it is silent."""
 
-    def __init__(self, cluster: "Cluster", session: str, node: str) -> None:
+    def __init__(self, cluster: Cluster, session: str, node: str) -> None:
         self.cluster, self.session, self.node = cluster, session, node
         self.last_contact_ns = cluster.now_ns
         self.is_silent = self.was_reset = self.is_closed = False

@@ -64,7 +64,7 @@ class RefusingLog:
     def call_soon(self, callback: Callable[[], None], /) -> None:
         self.soon.append(callback)
 
-    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> "RefusingLog":
+    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> RefusingLog:
         assert delay_s == RETRY_S
         self.later.append(callback)
         return self
@@ -114,7 +114,7 @@ class LeadingLog(RefusingLog):
 class GatheringLog(LeadingLog):
     """A leader whose timers end the gathering of sessions."""
 
-    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> "GatheringLog":
+    def call_later(self, delay_s: float, callback: Callable[[], None], /) -> GatheringLog:
         assert delay_s == GATHER_S
         self.later.append(callback)
         return self

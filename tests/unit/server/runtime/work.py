@@ -10,7 +10,7 @@ def work(seconds: float) -> None:
         pass
 
 
-async def most_per_iteration(tasks: "asyncio.Future[list[None]]", done: list[int]) -> int:
+async def most_per_iteration(tasks: asyncio.Future[list[None]], done: list[int]) -> int:
     most = 0
     while not tasks.done():
         before = len(done)

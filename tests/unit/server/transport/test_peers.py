@@ -53,7 +53,7 @@ class PeerHarness:
         self.peers: Peers
         self.server: asyncio.Server
 
-    async def start(self, port: int = 0) -> "PeerHarness":
+    async def start(self, port: int = 0) -> PeerHarness:
         loop = asyncio.get_running_loop()
         self.server = await loop.create_server(lambda: Listener(self), "127.0.0.1", port)
         address = f"127.0.0.1:{self.server.sockets[0].getsockname()[1]}"

@@ -34,8 +34,8 @@ _LENGTH: Final = struct.Struct("!H")
 class DnsConnection(asyncio.Protocol):
     def __init__(
         self,
-        connections: "set[DnsConnection]",
-        answer: "Callable[[DnsConnection, bytes], None]",
+        connections: set[DnsConnection],
+        answer: Callable[[DnsConnection, bytes], None],
         counts: DnsMetrics,
         connection_tracker: ConnectionTracker,
     ) -> None:
@@ -68,7 +68,7 @@ class DnsConnection(asyncio.Protocol):
         self._all.add(self)
         self._start_idle_timer()
 
-    def _remove_idlest(self) -> "DnsConnection":
+    def _remove_idlest(self) -> DnsConnection:
         """Remove the largest network's longest idle connection from ``_all``, and return it."""
         counts = Counter(connection._network for connection in self._all)
         largest_network, _ = counts.most_common(1)[0]

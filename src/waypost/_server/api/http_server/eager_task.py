@@ -102,7 +102,7 @@ class EagerTask:
         self._on_done(error)
         del error  # Its traceback refers to this frame, which would be a reference cycle.
 
-    def _wait_for(self, waiter: "asyncio.Future[Any] | None") -> None:
+    def _wait_for(self, waiter: asyncio.Future[Any] | None) -> None:
         if waiter is None:  # This is ``asyncio.sleep(0)``.
             self._loop.call_soon(self._step, context=Context())
             return

@@ -83,7 +83,7 @@ class Connection(Protocol):
 
     def resume_reading(self) -> None: ...
 
-    def completed(self, request: "Request") -> None: ...
+    def completed(self, request: Request) -> None: ...
 
 
 class Request(msgspec.Struct, eq=False):
@@ -152,9 +152,9 @@ class Request(msgspec.Struct, eq=False):
     """
 
     # The progress of the handler. The connection sets these fields.
-    task: "EagerTask | asyncio.Future[None] | None" = None
+    task: EagerTask | asyncio.Future[None] | None = None
     """The work in progress, which ``cancel`` cancels: the handler's task, or ``awaited``."""
-    awaited: "asyncio.Future[None] | None" = None
+    awaited: asyncio.Future[None] | None = None
     """The future that ``HttpApi.at_once`` has returned in order to be called again later, if any.
 
     Unlike ``task``, it stays set once it is done, so that the API can read its result.
@@ -163,10 +163,10 @@ class Request(msgspec.Struct, eq=False):
     """The ``perf_counter`` time at which the wait for that future began, or 0. Metrics use it."""
 
     # The handler's waits for the client
-    _body_waiter: "asyncio.Future[None] | None" = None
+    _body_waiter: asyncio.Future[None] | None = None
     """The future on which ``read_chunk`` waits for more of the body."""
     _has_waited_for_body: bool = False
-    _gone_future: "asyncio.Future[None] | None" = None
+    _gone_future: asyncio.Future[None] | None = None
     """The future that ``disconnected`` has returned."""
     _discards_body: bool = False
     """True once the handler has called ``disconnected``, after which it reads no more."""
@@ -174,7 +174,7 @@ class Request(msgspec.Struct, eq=False):
     @staticmethod
     def of(
         connection: Connection, client: HttpClient, head: RequestHead, body: bytes | None = None
-    ) -> "Request":
+    ) -> Request:
         """Create a request. ``body`` is None unless the whole request has arrived.
 
         The parser reports the end of a request separately from its head, even if there is no body.
@@ -314,7 +314,7 @@ class Request(msgspec.Struct, eq=False):
         expectation = self.headers.get("expect", "").lower()  # Java sends "100-Continue".
         return expectation == "100-continue" and self.head.http_version == "1.1"
 
-    def disconnected(self) -> "asyncio.Future[None]":
+    def disconnected(self) -> asyncio.Future[None]:
         """Discard the rest of the body, and return a future for the client's disconnection."""
         self._discards_body = True
         if self._gone_future is None or self._gone_future.cancelled():
@@ -397,7 +397,7 @@ class Request(msgspec.Struct, eq=False):
         self._connection.completed(self)
 
 
-def _wake(waiter: "asyncio.Future[None] | None") -> None:
+def _wake(waiter: asyncio.Future[None] | None) -> None:
     if waiter is not None and not waiter.done():
         waiter.set_result(None)
 

@@ -40,7 +40,7 @@ class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
         status_code: int = 200,
         content_type: bytes = b"",
         headers: Iterable[Header] = (),
-    ) -> "BufferedResponse":
+    ) -> BufferedResponse:
         """Create a response, adding Content-Type to ``headers``."""
         if content_type:
             return BufferedResponse(status_code, [*headers, (b"content-type", content_type)], body)

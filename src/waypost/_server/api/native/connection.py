@@ -79,8 +79,8 @@ class NativeConnection(FramedConnection):
         features: Features,
         agent_apis: AgentApis,
         *,
-        on_open: Callable[["NativeConnection"], None],
-        on_close: Callable[["NativeConnection"], None],
+        on_open: Callable[[NativeConnection], None],
+        on_close: Callable[[NativeConnection], None],
     ) -> None:
         """Create a connection. ``on_close`` is also called if another protocol takes it over."""
         super().__init__(node.clock)

@@ -190,7 +190,7 @@ class FramedConnection(asyncio.Protocol, ABC):
             self.transport.resume_reading()
         self._take(frames)
 
-    def wait_for(self, task: "asyncio.Task[None]") -> None:
+    def wait_for(self, task: asyncio.Task[None]) -> None:
         """Handle no further frames until a task has sent its large response.
 
         Otherwise a client that does not read could have hundreds of such responses buffered.
@@ -323,7 +323,7 @@ class FramedConnection(asyncio.Protocol, ABC):
 
         try:
             transport.write_eof()
-        except (OSError, NotImplementedError):
+        except OSError, NotImplementedError:
             # Close the transport completely. Half-close failed because the connection is broken or
             # uses TLS.
             transport.close()

@@ -125,7 +125,7 @@ class Requester:
         is_urgent: bool = False,
         holder: ClientInfo | None = None,
         after_response: Callable[[], None] | None = None,
-    ) -> "asyncio.Task[None]":
+    ) -> asyncio.Task[None]:
         """Run ``work`` in a task, and send its result or its error to the client.
 
         Args:

@@ -105,7 +105,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
     def __init__(self, reads: ReadView) -> None:
         super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), reads)
 
-    def filtered_for(self, reads: ReadView) -> "PrometheusApi":
+    def filtered_for(self, reads: ReadView) -> PrometheusApi:
         return PrometheusApi(reads)
 
     def unknown_route(self, path: str) -> UnknownRoute:

@@ -72,7 +72,7 @@ class RestApi(HttpApi[Operation]):
         # When a service that is in the cache is removed, drop its response.
         reads.on_removal(table=self._encoded, forget=self._encoded.pop)
 
-    def filtered_for(self, reads: ReadView) -> "RestApi":
+    def filtered_for(self, reads: ReadView) -> RestApi:
         """Return a copy of the API that only exposes the data visible through ``reads``.
 
         The copy can safely share the response cache. Each cache entry covers a single service and

@@ -74,7 +74,7 @@ class Call(msgspec.Struct):
         request: Request,
         parameters: Mapping[str, str],
         query: Parameters,
-    ) -> "Call":
+    ) -> Call:
         """Create a call. Raise ``Invalid`` if a name or an id in the path is malformed."""
         call = Call(state, state.features, state.features.registry, reads, request, query)
 

@@ -142,7 +142,7 @@ class CheckTable:
         """Return the instances on a node that have a check with this id (usually just one)."""
         return self._by_check_id.get((node, check_id), {})
 
-    def overlaid(self) -> "CheckTable":
+    def overlaid(self) -> CheckTable:
         """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = CheckTable()
         copy.instances = overlay(self.instances)

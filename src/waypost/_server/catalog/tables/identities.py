@@ -105,7 +105,7 @@ class IdentityTable:
             rule.grants.namespace for rule in self.rules.values()
         )
 
-    def copy(self) -> "IdentityTable":
+    def copy(self) -> IdentityTable:
         """Return a table that can change without affecting this one."""
         other = IdentityTable()
         for field in self.__slots__:

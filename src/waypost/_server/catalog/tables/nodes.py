@@ -143,7 +143,7 @@ class NodeTable:
             if name not in self.entries and name not in self._instances:
                 discard_from(self._mixed_case, folded, name)
 
-    def overlaid(self) -> "NodeTable":
+    def overlaid(self) -> NodeTable:
         """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = NodeTable()
         copy.entries = overlay(self.entries)

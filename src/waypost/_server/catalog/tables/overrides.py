@@ -53,7 +53,7 @@ class OverrideTable:
         """The cluster time at which each instance was removed, or its retention was extended."""
         self.hosts: dict[HostKey, DrainedHost] = {}
 
-    def overlaid(self) -> "OverrideTable":
+    def overlaid(self) -> OverrideTable:
         copy = OverrideTable()
         copy.layers = overlay(self.layers)
         copy.gone = overlay(self.gone)

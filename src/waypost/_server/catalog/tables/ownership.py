@@ -54,7 +54,7 @@ class Share(msgspec.Struct, array_like=True, gc=False):
     checks: int = 0
     bytes: int = 0
 
-    def change(self, before: "Share", after: "Share") -> None:
+    def change(self, before: Share, after: Share) -> None:
         """Update this total after one resource's usage has changed from ``before`` to ``after``."""
         self.instances += after.instances - before.instances
         self.checks += after.checks - before.checks

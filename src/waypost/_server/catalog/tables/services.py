@@ -54,14 +54,14 @@ class ServiceEntry(Mapping[InstanceId, Record]):
         """Decode all records once, so that the result can be iterated repeatedly."""
         return {instance_id: unpack(row) for instance_id, row in self.rows.items()}.values()
 
-    def copy(self) -> "ServiceEntry":
+    def copy(self) -> ServiceEntry:
         """Return a copy. The rows are immutable, so they can be shared."""
         copy = ServiceEntry(self.name)
         copy.rows = self.rows.copy()
         copy.revision = self.revision
         return copy
 
-    def overlaid(self) -> "ServiceEntry":
+    def overlaid(self) -> ServiceEntry:
         copy = ServiceEntry(self.name)
         copy.rows = overlay(self.rows)
         return copy
@@ -94,7 +94,7 @@ class ServiceTable:
         self.author = Author()
         """The author of the write being applied. Each write has its own object."""
 
-    def overlaid(self) -> "ServiceTable":
+    def overlaid(self) -> ServiceTable:
         """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = ServiceTable()
         copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)

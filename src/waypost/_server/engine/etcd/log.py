@@ -577,7 +577,7 @@ class EtcdLog:
             await self._require_same_log()
         except CorruptData as cause:
             return cause
-        except (WaypostError, Compacted):
+        except WaypostError, Compacted:
             pass
         return error
 

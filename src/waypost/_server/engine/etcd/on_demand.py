@@ -31,7 +31,7 @@ class EtcdOnDemand:
         self._engine: MemberEngine | None = None
 
     @property
-    def present(self) -> "EtcdEpoch | None":
+    def present(self) -> EtcdEpoch | None:
         return None if self._logs is None else self._logs.present
 
     def make(self, epoch: Epoch, boot: Boot, now: Ns) -> Core:
@@ -57,7 +57,7 @@ class EtcdOnDemand:
         if self._logs is not None:
             await self._logs.stop()
 
-    def _loaded(self) -> "EtcdLogs":
+    def _loaded(self) -> EtcdLogs:
         if self._logs is None:
             from waypost._server.engine.etcd.epoch_connection import EtcdLogs
 

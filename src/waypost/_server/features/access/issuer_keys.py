@@ -136,7 +136,7 @@ def _get(text: str, context: ssl.SSLContext, headers: dict[str, str]) -> Any:
         http = httpx2.Client(
             verify=context, headers=headers, timeout=FETCH_S, proxy=proxy, trust_env=False
         )
-    except (ValueError, ImportError, httpx2.InvalidURL):  # The error could quote a password.
+    except ValueError, ImportError, httpx2.InvalidURL:  # The error could quote a password.
         raise ValueError("$HTTPS_PROXY is not an http:// or https:// URL") from None
 
     with http:
@@ -201,7 +201,7 @@ def unverified_claims(text: str) -> dict[str, Any]:
     """Return the claims of a JWT, for selecting its rules. Raise ``Unauthenticated`` if invalid."""
     try:
         payload = jwt.decode(text, options={"verify_signature": False})
-    except (jwt.PyJWTError, ValueError, RecursionError):
+    except jwt.PyJWTError, ValueError, RecursionError:
         raise Unauthenticated("The JWT is malformed. Check the path of its file.") from None
     subject = payload.get("sub")
     if not (isinstance(subject, str) and subject and subject.isprintable()):
@@ -369,7 +369,7 @@ class Issuer:
                 return key.fingerprint
         return ""
 
-    def fetch(self) -> "asyncio.Future[list[_Key]]":
+    def fetch(self) -> asyncio.Future[list[_Key]]:
         """Start to load the keys unless a fetch is in progress, and return the fetch."""
         if self._fetching is None:
             self.attempted_ns = self._clock()
@@ -381,7 +381,7 @@ class Issuer:
             self._fetching.add_done_callback(self._fetched)
         return self._fetching
 
-    def _fetched(self, fetch: "asyncio.Future[list[_Key]]") -> None:
+    def _fetched(self, fetch: asyncio.Future[list[_Key]]) -> None:
         self._fetching = None
         self.attempted_ns = self._clock()
         error = fetch.exception()
@@ -410,7 +410,7 @@ def _key_of(entry: Any) -> _Key | None:
     try:
         fields = {name: entry[name] for name in _PUBLIC_FIELDS if name in entry}
         jwk = jwt.PyJWK(fields)
-    except (jwt.PyJWTError, KeyError, TypeError, ValueError):
+    except jwt.PyJWTError, KeyError, TypeError, ValueError:
         return None  # RFC 7517 says to ignore unsupported keys.
 
     if jwk.algorithm_name not in ALGORITHMS or jwk.public_key_use not in _KEY_USES:

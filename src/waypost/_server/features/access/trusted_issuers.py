@@ -420,7 +420,7 @@ class TrustedIssuers:
         await asyncio.wait([issuer.fetch()], timeout=STUCK_S + 1)
         return issuer.failure
 
-    def _begin_import(self) -> "asyncio.Future[object]":
+    def _begin_import(self) -> asyncio.Future[object]:
         """Import the libraries in a thread. They load slowly, and most nodes never need them."""
         if self._import is None:
             self._import = asyncio.get_running_loop().run_in_executor(
@@ -428,7 +428,7 @@ class TrustedIssuers:
             )
         return self._import
 
-    def _issuer_of(self, rule: TrustRule) -> "Issuer":
+    def _issuer_of(self, rule: TrustRule) -> Issuer:
         """Return a rule's issuer, creating it if necessary. Await ``_begin_import`` first."""
         from waypost._server.features.access.issuer_keys import Issuer
 

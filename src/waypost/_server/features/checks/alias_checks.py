@@ -71,7 +71,7 @@ class AliasChecks:
     """The alias checks that are assigned to this node."""
 
     def __init__(
-        self, node: Node, evaluate: Callable[[RosterEntry], None], tasks: "set[asyncio.Task[None]]"
+        self, node: Node, evaluate: Callable[[RosterEntry], None], tasks: set[asyncio.Task[None]]
     ) -> None:
         """``evaluate`` reports a check's result if it is new. The runner cancels ``tasks``."""
         self._node = node

@@ -83,7 +83,7 @@ class ProbeScheduler:
         regular_slots: int,
         slow_slots: int,
         random: Random,
-        tasks: "set[asyncio.Task[None]]",
+        tasks: set[asyncio.Task[None]],
         is_held: Callable[[], bool],
     ) -> None:
         """The runner cancels ``tasks``. ``is_held`` is True while no results may be written."""
@@ -187,7 +187,7 @@ class ProbeScheduler:
         task.add_done_callback(partial(self._on_task_done, entry, entry.account, lane))
 
     def _on_task_done(
-        self, entry: RosterEntry, account: str, lane: _Lane, task: "asyncio.Task[None]"
+        self, entry: RosterEntry, account: str, lane: _Lane, task: asyncio.Task[None]
     ) -> None:
         """Release a finished probe's slot, and start the probes that were waiting."""
         entry.probes.discard(task)

@@ -151,7 +151,7 @@ class Reachability:
             await self._dial(host, port, seen_as, account)
         except ConnectionRefusedError:
             return "closed"
-        except (OSError, UnicodeError, NotDialled):
+        except OSError, UnicodeError, NotDialled:
             return "unknown"
         return "open"
 

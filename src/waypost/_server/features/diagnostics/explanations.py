@@ -92,9 +92,7 @@ def explain_dependencies(names: list[ServiceName]) -> str:
     return f"The cause may be a failing dependency: {listed(names)}." if names else ""
 
 
-async def failures_of(
-    catalog: CatalogReader, service: ServiceName
-) -> AsyncGenerator[Failure, None]:
+async def failures_of(catalog: CatalogReader, service: ServiceName) -> AsyncGenerator[Failure]:
     """Yield a failure for each unhealthy instance of a service.
 
     ``catalog`` must be the principal's view, which hides the output of protected checks.

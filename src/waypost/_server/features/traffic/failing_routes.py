@@ -89,7 +89,7 @@ class _Failures(msgspec.Struct, gc=False):
             earlier = [other for other in self.instances if other != instance_id]
             self.instances = [*earlier[-_INSTANCES_MAX:], instance_id]
 
-    def merge(self, other: "_Failures") -> None:
+    def merge(self, other: _Failures) -> None:
         for status, count in other.by_callers.items():
             _count(self.by_callers, status, count)
         for status, count in other.by_providers.items():

@@ -94,14 +94,14 @@ class Sums:
             self.client_errors += counts.client_errors * share
             self.add_statuses(counts.statuses, share)
 
-    def add(self, other: "Sums", factor: float = 1) -> None:
+    def add(self, other: Sums, factor: float = 1) -> None:
         """Add a multiple of other sums."""
         self.add_counters(other, factor)
         for bucket, count in enumerate(other.latency):
             if count:
                 self.latency[bucket] += count * factor
 
-    def add_counters(self, other: "Sums", factor: float) -> None:
+    def add_counters(self, other: Sums, factor: float) -> None:
         """Add a multiple of other sums, without their histogram."""
         self.requests += other.requests * factor
         self.errors += other.errors * factor
@@ -124,14 +124,14 @@ class Sums:
             elif is_failure:
                 statuses[UNKNOWN] = statuses.get(UNKNOWN, 0) + count * factor
 
-    def scaled(self, factor: float) -> "Sums":
+    def scaled(self, factor: float) -> Sums:
         """Return a copy in which the counts and the histogram are multiplied by a factor."""
         copy = Sums()
         copy.add_counters(self, factor)
         copy.latency = array("f", [count * factor for count in self.latency])
         return copy
 
-    def latency_only(self, share: float) -> "Sums":
+    def latency_only(self, share: float) -> Sums:
         """Return sums with the same reporters and a share of the histogram, but without counts."""
         copy = Sums()
         copy.reporter_bits = self.reporter_bits

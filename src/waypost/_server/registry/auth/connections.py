@@ -97,7 +97,7 @@ class ClientInfo(Holder):
 
     def __init__(
         self,
-        connection_tracker: "ConnectionTracker",
+        connection_tracker: ConnectionTracker,
         protocol: str,
         address: str,
         *,

@@ -64,7 +64,7 @@ class Holder(ABC):
         "try_refuse_request",
     )
 
-    def __init__(self, holdings: "Holdings", protocol: str) -> None:
+    def __init__(self, holdings: Holdings, protocol: str) -> None:
         self._holdings = holdings
         self._has_left = False
         """Whether ``leave`` has been called, after which nothing is counted any more."""

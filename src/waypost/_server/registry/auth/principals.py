@@ -191,14 +191,14 @@ class Principal:
         table = self._writes.catalog.identities
         return VisibleIdentities(table, effective_identity(self)).shows(name)
 
-    def copy(self) -> "Principal":
+    def copy(self) -> Principal:
         """Return a copy whose identity can change independently."""
         other = copy.copy(self)
         other._acts_for = None
         other._allowed = set()
         return other
 
-    def acting_as(self, role: Callable[[Identity], Identity]) -> "Principal":
+    def acting_as(self, role: Callable[[Identity], Identity]) -> Principal:
         """Return a copy that writes with another name or other grants.
 
         ``role`` receives the token's own identity and returns the one to use. Each refresh calls

@@ -176,7 +176,7 @@ class Leases:
 
         try:
             record = self._unfiltered.record(service, instance_id)
-        except (UnknownService, UnknownInstance):
+        except UnknownService, UnknownInstance:
             # The instance may have just been registered through another node. Catch up with the
             # log, and then repeat the lookup.
             await self._node.barrier()
@@ -217,7 +217,7 @@ class Leases:
         if session.node != node.name and not is_suspect:
             try:
                 await node.peers.forward_renewal(session.node, lease)
-            except (Unavailable, UnknownSession):
+            except Unavailable, UnknownSession:
                 pass  # That node cannot renew the session, so this node takes it over.
             else:
                 return

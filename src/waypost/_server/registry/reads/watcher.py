@@ -29,12 +29,12 @@ class ChangeBatch:
         """The encodings of the batch by API, which each API stores for its other watchers."""
 
     @cached_property
-    def anonymous(self) -> "ChangeBatch":
+    def anonymous(self) -> ChangeBatch:
         """A copy of the batch in which the author (``by``) of each change is removed."""
         changes = [replace(change, by="") if change.by else change for change in self.changes]
         return ChangeBatch(self.revision, changes, self.rerouted)
 
-    def with_authors(self, shows: Callable[[str], bool]) -> "ChangeBatch":
+    def with_authors(self, shows: Callable[[str], bool]) -> ChangeBatch:
         """Return the batch without the authors that ``shows`` rejects."""
         hidden = {by for by in {change.by for change in self.changes} if not shows(by)}
         if not hidden:

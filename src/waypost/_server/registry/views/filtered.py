@@ -88,10 +88,10 @@ class FilteredView(ReadView):
 
         return self._whole.on_checks(notify)
 
-    def at_site(self, name: str) -> "FilteredView":
+    def at_site(self, name: str) -> FilteredView:
         return self._filtered(self._whole.at_site(name))
 
-    def across_sites(self, always: frozenset[str] = frozenset()) -> "FilteredView":
+    def across_sites(self, always: frozenset[str] = frozenset()) -> FilteredView:
         return self._filtered(self._whole.across_sites(always))
 
     def is_local(self, name: ServiceName) -> bool:
@@ -142,7 +142,7 @@ class FilteredView(ReadView):
         """Test a permission. Unlike ``catalog.shows``, do not record that the client uses it."""
         return self.catalog.allows(name)
 
-    def _filtered(self, whole: ReadView) -> "FilteredView":
+    def _filtered(self, whole: ReadView) -> FilteredView:
         if whole is self._whole:
             return self
         if whole not in self._siblings:
@@ -189,7 +189,7 @@ class FilteredView(ReadView):
     def admit(self, kind: Kind) -> None:
         self._whole.admit(kind)
 
-    def barrier(self) -> "asyncio.Future[None]":
+    def barrier(self) -> asyncio.Future[None]:
         return self._whole.barrier()
 
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:

@@ -75,7 +75,7 @@ class FilteredServices:
 
 
 class FilteredNodes:
-    def __init__(self, whole: NodeReader, catalog: "FilteredCatalog") -> None:
+    def __init__(self, whole: NodeReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
         self._catalog = catalog
         self.revision = whole.revision
@@ -135,7 +135,7 @@ class FilteredChecks:
     admin sees everything but the credentials. Other identities also lose the target and the output.
     """
 
-    def __init__(self, whole: CheckReader, catalog: "FilteredCatalog") -> None:
+    def __init__(self, whole: CheckReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
         self._catalog = catalog
         self.revision = whole.revision
@@ -241,7 +241,7 @@ class FilteredLockSessions:
 
 
 class FilteredHistory:
-    def __init__(self, whole: HistoryReader, catalog: "FilteredCatalog") -> None:
+    def __init__(self, whole: HistoryReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
         self._catalog = catalog
         self.revision = whole.revision

@@ -131,7 +131,7 @@ class ReadView(ABC):
         """Raise an error if the node cannot accept a request of this kind now."""
 
     @abstractmethod
-    def barrier(self) -> "asyncio.Future[None]":
+    def barrier(self) -> asyncio.Future[None]:
         """Wait until the view includes every write acknowledged before this call."""
 
     @abstractmethod
@@ -221,11 +221,11 @@ class ReadView(ABC):
         """The names of the local site and then the remote sites, or empty without remote sites."""
 
     @abstractmethod
-    def at_site(self, name: str) -> "ReadView":
+    def at_site(self, name: str) -> ReadView:
         """Return the view of one site's services, or this view for an empty name."""
 
     @abstractmethod
-    def across_sites(self, always: frozenset[str] = frozenset()) -> "ReadView":
+    def across_sites(self, always: frozenset[str] = frozenset()) -> ReadView:
         """Return a view that falls back to remote sites if no local instance is healthy.
 
         The view also resolves site-qualified names such as ``orders.b``. The instances of the sites

@@ -108,7 +108,7 @@ class Feed:
 
 async def follow(
     reads: ReadView, principal: Principal | None, service: str, since: int, only: Collection[str]
-) -> AsyncGenerator[FeedItem, None]:
+) -> AsyncGenerator[FeedItem]:
     """Yield a snapshot or the changes after ``since``, and then each later change.
 
     An empty service name selects all services. In that case, a nonempty ``only`` restricts the

@@ -128,7 +128,7 @@ class LocalView(ReadView):
     def admit(self, kind: Kind) -> None:
         self._node.admit(kind)
 
-    def barrier(self) -> "asyncio.Future[None]":
+    def barrier(self) -> asyncio.Future[None]:
         return self._node.freshness.barrier()
 
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
@@ -310,7 +310,7 @@ class SiteView(LocalView):
     def catalog(self) -> CatalogReader:
         return self._site.catalog
 
-    def barrier(self) -> "asyncio.Future[None]":
+    def barrier(self) -> asyncio.Future[None]:
         return asyncio.ensure_future(self._site.catch_up())
 
     def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:  # noqa: ARG002

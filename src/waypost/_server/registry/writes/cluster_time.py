@@ -33,7 +33,7 @@ class _Moment(NamedTuple):
     cluster_ms: int
     wall_ms: int
 
-    def has_jumped_since(self, earlier: "_Moment") -> bool:
+    def has_jumped_since(self, earlier: _Moment) -> bool:
         """Return True if the wall clock has advanced much more or less than cluster time."""
         wall_elapsed_ms = self.wall_ms - earlier.wall_ms
         cluster_elapsed_ms = self.cluster_ms - earlier.cluster_ms

@@ -109,7 +109,7 @@ class Proposal:
         protocols = list(map(_protocol_of, self.items))
         return protocols if any(protocols) else []
 
-    def cut(self, size_max: int, count_max: int | None = None) -> "Proposal":
+    def cut(self, size_max: int, count_max: int | None = None) -> Proposal:
         """Split the batch at a size and count limit, and return the excess writes as a new batch.
 
         This batch always keeps at least one write.

@@ -14,7 +14,7 @@ from waypost._server.api.http_server.eager_task import EagerTask
 NAME: ContextVar[str] = ContextVar("name", default="")
 
 
-async def start(work: Coroutine[Any, Any, None]) -> tuple[EagerTask, "asyncio.Future[Any]"]:
+async def start(work: Coroutine[Any, Any, None]) -> tuple[EagerTask, asyncio.Future[Any]]:
     """Start a task from a callback, and return it with a future for the error that ends it."""
     loop = asyncio.get_running_loop()
     ended = loop.create_future()

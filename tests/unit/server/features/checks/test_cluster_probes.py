@@ -67,7 +67,7 @@ class TwoMembers:
         self.are_possible = True
 
     @property
-    def peers(self) -> "TwoMembers":
+    def peers(self) -> TwoMembers:
         return self
 
     def channel(self, method: str, on_message: object) -> Any:

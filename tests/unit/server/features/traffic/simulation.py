@@ -179,7 +179,7 @@ class Run:
     def pause(self) -> None:
         self.write(in_state(self.rule, "paused", "Paused.", self.second * 1000))
 
-    def until(self, second: int) -> "Run":
+    def until(self, second: int) -> Run:
         """Run until a time, or until the rollout has ended."""
         while self.second < second and self.rollout.is_active:
             self.second += 1

@@ -334,7 +334,7 @@ class Failures:
     outage_errors: int = 0
     """The canary's errors during *outages*, in which the old version failed most of its calls."""
 
-    def __add__(self, other: "Failures") -> "Failures":
+    def __add__(self, other: Failures) -> Failures:
         return Failures(
             self.calls + other.calls,
             self.errors + other.errors,
