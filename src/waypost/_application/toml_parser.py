@@ -1,10 +1,9 @@
-"""Parse TOML 1.1, with the same parser and the same limits on every version of Python."""
+"""Parse TOML 1.1 within limits on its size and nesting."""
 
 import re
+import tomllib
 from itertools import accumulate
 from typing import Any, Final
-
-import tomli
 
 from waypost.model._limits import REQUEST_BYTES_MAX
 
@@ -42,6 +41,6 @@ def parse_toml(text: str) -> dict[str, Any]:
         )
 
     try:
-        return tomli.loads(text)
+        return tomllib.loads(text)
     except ValueError as error:
         raise ValueError(f"The file is not valid TOML. {error}.") from None

@@ -20,7 +20,7 @@ import sys
 import uuid  # noqa: F401
 from typing import NoReturn
 
-SERVER_MODULES = ("httptools", "uvloop", "zstandard")
+SERVER_MODULES = ("httptools", "uvloop")
 UNIX_MODULES = ("fcntl", "grp", "pty", "pwd", "resource", "termios", "tty")
 WINDOWS_SIGNALS = ("SIGABRT", "SIGFPE", "SIGILL", "SIGINT", "SIGSEGV", "SIGTERM")
 UNIX_NAMES = {

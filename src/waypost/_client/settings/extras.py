@@ -6,8 +6,7 @@ from typing import Final
 
 from waypost.errors import Rejected
 
-_SERVER_MODULES: Final = ("httptools", "jwt", "zstandard")
-"""The modules that the server requires. uvloop is not listed because it is optional."""
+_SERVER_MODULES: Final = ("httptools", "jwt")  # uvloop is optional.
 _INTEGRATION_EXTRAS: Final = ("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3")
 """The integrations whose libraries are installed by an extra, such as ``waypost[httpx]``.
 
@@ -25,6 +24,11 @@ def server_problem() -> str:
         return (
             "The server's dependencies are not installed. Run pip install './waypost[server]', "
             "where ./waypost is your clone of the repository."
+        )
+    if find_spec("_zstd") is None:  # pyenv only warns if it builds a Python without it.
+        return (
+            "This Python lacks compression.zstd, which the server needs. Use another build of "
+            "Python, or install libzstd-dev and build it again."
         )
     return ""
 

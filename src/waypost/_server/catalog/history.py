@@ -18,6 +18,7 @@ import struct
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Container, Iterable, Iterator
+from compression import zstd
 from functools import lru_cache
 from itertools import accumulate, takewhile
 from operator import attrgetter
@@ -25,7 +26,6 @@ from typing import Final
 from zlib import crc32
 
 import msgspec
-import zstandard
 
 from waypost._server.catalog.rows import Row, key_of, pack, unpack
 from waypost.model import Change, ChangeKind, InstanceId, Revision, ServiceName
@@ -150,7 +150,6 @@ class History:
         self._latest_packed = bytearray(_LIST_HEAD.size)
         """``latest`` in MessagePack, after room for the array header that ``_close_block`` sets."""
         self._latest_services: dict[ServiceName, None] = {}
-        self._compress = zstandard.ZstdCompressor(level=1).compress
 
     def __len__(self) -> int:
         return self._count + self._latest_count
@@ -189,9 +188,7 @@ class History:
             count=self._latest_count,
             size=len(self._latest_packed),
             services=_checksums(self._latest_services),
-            # Copy the result to free unused memory, because zstandard 0.26.0 allocates its output
-            # buffer for the worst case, and keeps it.
-            entries=bytes(memoryview(self._compress(self._latest_packed))),
+            entries=zstd.compress(self._latest_packed, level=1),
         )
 
         self.latest = []
@@ -283,7 +280,7 @@ class History:
             if checksum not in block.services:
                 continue
             if part:
-                entries = _entries_mentioning(zstandard.decompress(block.entries), [part])
+                entries = _entries_mentioning(zstd.decompress(block.entries), [part])
             else:
                 entries = reversed(_decompress(block.entries))
             yield from (entry for entry in entries if entry.revision < before)
@@ -328,12 +325,12 @@ def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryC
 # the same blocks.
 @lru_cache(8)
 def _decompress(entries: bytes) -> list[EntryChanges]:
-    return _decode_entries(zstandard.decompress(entries))
+    return _decode_entries(zstd.decompress(entries))
 
 
 def _entries_with_keys(keys: list[set[bytes]], block: Block) -> Iterable[EntryChanges]:
     """Return at least the changes of some instances in a block, newest first."""
-    packed = zstandard.decompress(block.entries)
+    packed = zstd.decompress(block.entries)
     if sum(map(len, keys)) > _SEARCHED_MAX:
         return reversed(_decode_entries(packed))
     return _entries_mentioning(packed, [key for of_service in keys for key in of_service])
