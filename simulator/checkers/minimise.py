@@ -11,20 +11,19 @@ preserve linearizability:
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from simulator.checkers.operations import Operation
 
-T = TypeVar("T")
 Fails = Callable[[Sequence[Operation]], bool]
 
 ATTEMPTS_MAX: Final = 2_000
 """Maximum subsets that ``ddmin`` tests. Each test reruns a checker, so this limits the run time."""
 
 
-def ddmin(
+def ddmin[T](
     items: Sequence[T], fails: Callable[[list[T]], bool], attempts: int = ATTEMPTS_MAX
 ) -> list[T]:
     """Return a subset of ``items`` that still fails, minimal if the attempt limit allows."""

@@ -7,17 +7,15 @@ that never returned matches any response.
 
 from bisect import bisect_left
 from collections.abc import Hashable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from simulator.checkers.operations import Instances, Operation
-
-S = TypeVar("S", bound=Hashable)
 
 OK: Final = "ok"
 UNKNOWN: Final = "unknown"
 
 
-class Model(Protocol[S]):
+class Model[S: Hashable](Protocol):
     """A sequential specification of one key."""
 
     @property

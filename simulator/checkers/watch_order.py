@@ -1,16 +1,13 @@
 """Check that a watch reports every change exactly once and in order."""
 
 from collections.abc import Hashable, Sequence
-from typing import Generic, TypeVar
 
 import msgspec
 
 from simulator.checkers.operations import OK, Index, Verdict
 
-E = TypeVar("E", bound=Hashable)
 
-
-class WatchEvent(msgspec.Struct, Generic[E], frozen=True, array_like=True):
+class WatchEvent[E: Hashable](msgspec.Struct, frozen=True, array_like=True):
     """One change, as recorded in the log or reported by a watch."""
 
     index: Index
@@ -19,7 +16,7 @@ class WatchEvent(msgspec.Struct, Generic[E], frozen=True, array_like=True):
     instance: str = ""
 
 
-class WatchHistory(msgspec.Struct, Generic[E], frozen=True):
+class WatchHistory[E: Hashable](msgspec.Struct, frozen=True):
     """The events that a watch reported after one snapshot or revision.
 
     A resync with a new snapshot starts a new history.
@@ -37,7 +34,7 @@ class WatchHistory(msgspec.Struct, Generic[E], frozen=True):
     """True if the watch was catching up and received only the last change of each instance."""
 
 
-def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdict:
+def check_watch[E: Hashable](log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdict:
     """Check one watch against the ordered log of all applied changes."""
     due = [
         event
@@ -60,7 +57,7 @@ def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdi
     return OK
 
 
-def _wrong(
+def _wrong[E: Hashable](
     watched: WatchHistory[E],
     number: int,
     reported: WatchEvent[E],
@@ -81,6 +78,6 @@ def _wrong(
     return _violation(watched, problem)
 
 
-def _violation(watched: WatchHistory[E], problem: str) -> Verdict:
+def _violation[E: Hashable](watched: WatchHistory[E], problem: str) -> Verdict:
     whole = f"{watched.key or 'all services'} from revision {watched.since}"
     return Verdict("violation", f"The watch of {whole} by {watched.client} {problem}.")

@@ -16,20 +16,18 @@ the limit is ``unknown``.
 """
 
 from collections.abc import Hashable, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
 from simulator.checkers.models import Model
 from simulator.checkers.operations import Operation, Verdict, by_key, text
 
-S = TypeVar("S", bound=Hashable)
-
 STEPS_MAX: Final = 2_000_000
 """The default step limit. It keeps an exponential search from hanging a test."""
 
 
-def check_linearizable(
+def check_linearizable[S: Hashable](
     model: Model[S], operations: Iterable[Operation], *, steps_max: int = STEPS_MAX
 ) -> Verdict:
     """Check each key for linearizability, using at most ``steps_max`` steps in total."""
@@ -47,7 +45,7 @@ def check_linearizable(
     return Verdict("ok", steps=steps)
 
 
-class _Search(Generic[S]):
+class _Search[S: Hashable]:
     """The search for a valid order of one key's operations, using a linked list of events.
 
     Operations are numbered in call order. Event ``2n + 1`` is the call of operation ``n``, event
@@ -153,6 +151,6 @@ class _Search(Generic[S]):
         return Verdict("violation", why, (culprit,), self._named(longest), steps)
 
 
-def _is_uninformative(model: Model[S], operation: Operation) -> bool:
+def _is_uninformative[S: Hashable](model: Model[S], operation: Operation) -> bool:
     """Return True if the operation is a read that never returned or may have been stale."""
     return model.is_read(operation) and (operation.back is None or operation.stale != 0)

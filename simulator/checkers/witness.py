@@ -12,18 +12,16 @@ age. Writes with the same index and unknown positions are tried in every order, 
 """
 
 from collections.abc import Hashable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from simulator.checkers.models import Model
 from simulator.checkers.operations import FOREVER, Operation, Verdict, by_key, text
-
-S = TypeVar("S", bound=Hashable)
 
 UNPLACED_MAX: Final = 8
 """The maximum number of unordered writes per key and index. The search cost is exponential."""
 
 
-def check_witness(model: Model[S], operations: Iterable[Operation]) -> Verdict:
+def check_witness[S: Hashable](model: Model[S], operations: Iterable[Operation]) -> Verdict:
     """Check a history by its log indexes. A completed operation without an index fails.
 
     Use ``operations.settled`` first to locate writes that never returned.
@@ -71,7 +69,7 @@ def _check_real_time(ordered: Sequence[Operation]) -> Verdict | None:
     return None
 
 
-def _replay(model: Model[S], ordered: Sequence[Operation]) -> Verdict:
+def _replay[S: Hashable](model: Model[S], ordered: Sequence[Operation]) -> Verdict:
     step, is_read = model.step, model.is_read
     states: dict[str, tuple[S, ...]] = {}  # The possible states of each key.
     last: dict[str, Operation] = {}
@@ -112,7 +110,7 @@ def _share_position(one: Operation, other: Operation) -> bool:
     return (one.index, one.place) == (other.index, other.place)
 
 
-def _end_of_index(model: Model[S], ordered: Sequence[Operation], at: int) -> int:
+def _end_of_index[S: Hashable](model: Model[S], ordered: Sequence[Operation], at: int) -> int:
     """Return the end of the run of writes that share the index of ``ordered[at]``."""
     index = ordered[at].index
     while at < len(ordered) and ordered[at].index == index and not model.is_read(ordered[at]):
@@ -120,7 +118,7 @@ def _end_of_index(model: Model[S], ordered: Sequence[Operation], at: int) -> int
     return at
 
 
-def _in_any_order(
+def _in_any_order[S: Hashable](
     model: Model[S], before: tuple[S, ...], group: Sequence[Operation]
 ) -> tuple[Verdict | None, tuple[S, ...]]:
     """Return (None, reachable states) over all orders of the group, or a verdict on failure."""

@@ -1,15 +1,13 @@
 """An HTTP/2 peer in memory, for one of the package's own connections."""
 
 import asyncio
-from typing import Any, TypeVar
+from typing import Any
 
 import ngh2
 
 from tests.support.streams import MemoryTransport
 from waypost._net.http.h2_connection import Http2Connection
 from waypost._net.http.stream import Header
-
-_E = TypeVar("_E", bound=ngh2.Event)
 
 
 def request_fields(*headers: Header, method: bytes = b"POST") -> list[Header]:
@@ -44,7 +42,7 @@ class Http2Peer:
             self._is_lost = True
             self.ours.connection_lost(None)
 
-    def received(self, kind: type[_E]) -> list[_E]:
+    def received[E: ngh2.Event](self, kind: type[E]) -> list[E]:
         return [each for each in self.events if isinstance(each, kind)]
 
     def body(self, stream_id: int) -> bytes:

@@ -17,7 +17,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, NamedTuple, Self, TypeVar
+from typing import IO, Any, NamedTuple, Self
 
 import pytest
 
@@ -25,8 +25,6 @@ from tests.support.extensions import enabled_apis
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._cli import main
-
-T = TypeVar("T")
 
 WAYPOST = (sys.executable, "-m", "waypost")
 FREE_API_PORTS = ("--http-port", "0", "--dns-port", "0")
@@ -121,7 +119,7 @@ class Process:
         """Everything that the process has written to stderr so far."""
         return self._decode(self._err)
 
-    def expect(
+    def expect[T](
         self, condition: Callable[[], T], description: str, *, timeout_s: float = TIMEOUT_S
     ) -> T:
         """Return the first true result of a function. Fail with the output if the process exits."""

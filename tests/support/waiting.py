@@ -4,9 +4,7 @@ import asyncio
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TypeVar
 
-T = TypeVar("T")
 Description = str | Callable[[], object]
 """Text for the failure message, which already shows the source of the condition.
 
@@ -22,7 +20,7 @@ _DELAY_MAX_S = 0.05
 """Conditions that start a program or send a request must leave the CPU to the other tests."""
 
 
-async def wait_until(
+async def wait_until[T](
     condition: Callable[[], T | Awaitable[T]],
     description: Description = "",
     *,
@@ -43,7 +41,7 @@ async def wait_until(
         await asyncio.sleep(next(delays))
 
 
-def poll_until(
+def poll_until[T](
     condition: Callable[[], T], description: Description = "", *, timeout_s: float = TIMEOUT_S
 ) -> T:
     """Block until the result of a function is true, and return that result.

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
@@ -53,7 +53,6 @@ from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import WaypostError
 
-P = TypeVar("P", bound=Program)
 _Send = Callable[[str, Any], Awaitable[object]]
 FaultKind = Literal["restart", "kill", "power", "pause", "hang", "cut"]
 
@@ -131,7 +130,7 @@ class Deployment:
         self._apis: dict[str, str] = {}
         self._numbers = itertools.count(1)
 
-    def of(self, kind: type[P]) -> list[P]:
+    def of[P: Program](self, kind: type[P]) -> list[P]:
         return [each for each in self.programs if isinstance(each, kind)]
 
     @property

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 from msgspec import UNSET
@@ -43,11 +43,6 @@ class Written(NamedTuple):
     entry: Entry
     place: str
     """The file and the key as it is spelled there."""
-
-
-_K = TypeVar("_K")
-_T = TypeVar("_T", bound=msgspec.Struct)
-_V = TypeVar("_V", Written, FileProgram)
 
 
 class Documents(NamedTuple):
@@ -361,14 +356,16 @@ def _without_program(kind: EntryKind, values: Any) -> Any:
     return {key: table[key] for key in entry_keys if key in table}
 
 
-def _convert(file: Path, key: tuple[str, ...], values: object, table_type: type[_T]) -> _T:
+def _convert[T: msgspec.Struct](
+    file: Path, key: tuple[str, ...], values: object, table_type: type[T]
+) -> T:
     try:
         return msgspec.convert(values, table_type)
     except msgspec.ValidationError as error:
         raise invalid_table(file, key, table_type, error) from None
 
 
-def _add_once(declared: dict[_K, _V], key: _K, value: _V) -> None:
+def _add_once[K, V: (Written, FileProgram)](declared: dict[K, V], key: K, value: V) -> None:
     """Add a value, or raise ``Invalid`` with both places if its key is already taken."""
     first = declared.setdefault(key, value)
     if first is not value:

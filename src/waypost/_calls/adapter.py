@@ -7,7 +7,7 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from waypost._balance.affinity import AffinityKey
 from waypost._balance.outcome import Outcome
@@ -23,7 +23,6 @@ from waypost._protocol.reports.tally import PagePart
 
 TIMER_ACCURACY: Final = 0.95
 """The part of a timeout after which a library may report it. Some timers fire slightly early."""
-_R = TypeVar("_R")
 
 
 def is_refused_certificate(error: BaseException) -> bool:
@@ -44,7 +43,7 @@ def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: i
     return matches(error) or any(_has_cause(cause, matches, depth - 1) for cause in inner)
 
 
-class CallAdapter(ABC, Generic[_R]):
+class CallAdapter[R](ABC):
     method: str
     settings: EffectiveSettings
     """The call's settings. ``BalancedCall`` assigns this attribute and ``method``."""
@@ -107,11 +106,11 @@ class CallAdapter(ABC, Generic[_R]):
 
     # The responses
 
-    def has_open_body(self, _response: _R, /) -> bool:
+    def has_open_body(self, _response: R, /) -> bool:
         """Return True if a part of the response body has yet to be received."""
         return False
 
-    def follow(self, response: _R, body: OpenBody, /) -> None:
+    def follow(self, response: R, body: OpenBody, /) -> None:
         """Make a response with an open body report its reads and its end to ``body``."""
         raise NotImplementedError
 

@@ -5,9 +5,6 @@ AnyIO is imported only outside asyncio. The client libraries that support Trio d
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
-
-_T = TypeVar("_T")
 
 
 def asyncio_loop() -> asyncio.AbstractEventLoop | None:
@@ -26,7 +23,7 @@ async def sleep(seconds: float) -> None:
     return await anyio.sleep(seconds)
 
 
-async def to_thread(function: Callable[[], _T]) -> _T:
+async def to_thread[T](function: Callable[[], T]) -> T:
     if asyncio_loop() is not None:
         return await asyncio.to_thread(function)
     import anyio.to_thread

@@ -16,7 +16,7 @@ from abc import abstractmethod
 from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._balance.outcome import RATE_LIMITS, Outcome, outcome_of_status
@@ -56,8 +56,6 @@ from waypost._protocol.reports.traffic import LONG_POLL_SHARE, PATIENCE_S
 from waypost.errors import NoInstance
 from waypost.model import Instance, InstanceId
 
-_R = TypeVar("_R")
-
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 """The outcomes that another instance would not improve on, so they are never retried."""
 CONNECT_S: Final = 2.0
@@ -67,8 +65,8 @@ _CONNECT_S_MIN: Final = 0.5
 _ENDED_BY_CALLER: Final = Return(ENDED_BY_CALLER)
 
 
-class BalancedCall(CallAdapter[_R]):
-    """One call, whose response has the type ``_R``. A loop or the proxy runs it.
+class BalancedCall[R](CallAdapter[R]):
+    """One call, whose response has the type ``R``. A loop or the proxy runs it.
 
     A subclass for each client library implements the methods of ``CallAdapter``.
 
@@ -109,7 +107,7 @@ class BalancedCall(CallAdapter[_R]):
     _next_attempt: NextAttempt | None = None
     _recorder: CallRecorder | None = None
     """The call's report and access log entry, or None if nobody has asked for either."""
-    kept_result: _R | BaseException | None = None
+    kept_result: R | BaseException | None = None
     """The response or the error that the caller gets if no further attempt succeeds."""
     _has_kept_response = False
     """Whether ``kept_result`` is an instance's response. With gRPC, an exception carries that."""
@@ -287,7 +285,7 @@ class BalancedCall(CallAdapter[_R]):
             )
         return self._next_attempt
 
-    def result(self) -> _R:
+    def result(self) -> R:
         assert self.kept_result is not None
         if isinstance(self.kept_result, BaseException):
             raise self.kept_result
@@ -409,7 +407,7 @@ class BalancedCall(CallAdapter[_R]):
 
     # Attempts that got a response
 
-    def after_response(self, started: StartedCall, response: _R, /) -> Step | None:
+    def after_response(self, started: StartedCall, response: R, /) -> Step | None:
         """Record a response. Return the next step, or None if the caller gets this response.
 
         If the instance has served the call, the attempt ends in one of three ways:
@@ -463,7 +461,7 @@ class BalancedCall(CallAdapter[_R]):
             self.end(started, outcome, status)
         return None
 
-    def _after_misdirected(self, started: StartedCall, response: _R) -> Step | None:
+    def _after_misdirected(self, started: StartedCall, response: R) -> Step | None:
         if not self.can_resend:
             return self._after_failure_code(started, response, MISDIRECTED, "failed_after_sending")
 
@@ -472,7 +470,7 @@ class BalancedCall(CallAdapter[_R]):
         return self.after_failure(started, error, "failed_before_sending", "unsent")
 
     def _after_failure_code(
-        self, started: StartedCall, response: _R, code: int, outcome: Outcome
+        self, started: StartedCall, response: R, code: int, outcome: Outcome
     ) -> Step | None:
         """Return the step after a status code such as 503, or None if the caller gets the response.
 
@@ -496,7 +494,7 @@ class BalancedCall(CallAdapter[_R]):
             self._has_kept_response = True
         return step
 
-    def _count_reading_as_in_flight(self, ended: StartedCall, response: _R) -> None:
+    def _count_reading_as_in_flight(self, ended: StartedCall, response: R) -> None:
         """Keep an instance's connections open until the caller has read an ended attempt's body.
 
         The connections of an instance without calls in flight may be closed. The reading therefore
@@ -594,15 +592,15 @@ class BalancedCall(CallAdapter[_R]):
         )
 
 
-class SyncCall(BalancedCall[_R]):
+class SyncCall[R](BalancedCall[R]):
     @abstractmethod
-    def send(self, endpoint: TrackedEndpoint) -> _R:
+    def send(self, endpoint: TrackedEndpoint) -> R:
         """Send the request to one instance, within ``limit_s`` and ``connect_s``."""
 
-    def discard(self, response: _R) -> None:
+    def discard(self, response: R) -> None:
         """Close a response that the caller will not get."""
 
-    def run(self) -> _R:
+    def run(self) -> R:
         try:
             step = self.first()
             while not isinstance(step, Return):
@@ -637,15 +635,15 @@ class SyncCall(BalancedCall[_R]):
             time.sleep(wait.seconds)
 
 
-class AsyncCall(BalancedCall[_R]):
+class AsyncCall[R](BalancedCall[R]):
     """A call through a client library for asyncio or Trio."""
 
     @abstractmethod
-    async def send(self, endpoint: TrackedEndpoint) -> _R: ...
+    async def send(self, endpoint: TrackedEndpoint) -> R: ...
 
-    async def discard(self, response: _R) -> None: ...
+    async def discard(self, response: R) -> None: ...
 
-    async def run(self) -> _R:
+    async def run(self) -> R:
         try:
             step = self.first()
             while not isinstance(step, Return):

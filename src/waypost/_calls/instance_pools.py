@@ -30,7 +30,7 @@ import threading
 import weakref
 from collections.abc import Callable, Sequence
 from time import monotonic
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.mutual_tls import secured
@@ -96,7 +96,6 @@ class ConnectionBudget:
 
 
 _process_budget: Final = ConnectionBudget()
-_P = TypeVar("_P")
 _Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]
 """What a call connects to: the endpoint, name, port, needs_tls and server_name passed to ``of``.
 
@@ -104,9 +103,9 @@ It is a plain tuple because every request builds one, and it is only used as a k
 """
 
 
-class _Entry(Generic[_P]):
+class _Entry[P]:
     def __init__(
-        self, pool: _P, endpoint: TrackedEndpoint, target: _Target, destination: Destination
+        self, pool: P, endpoint: TrackedEndpoint, target: _Target, destination: Destination
     ) -> None:
         self.pool = pool
         self.endpoint = endpoint
@@ -117,7 +116,7 @@ class _Entry(Generic[_P]):
         """An estimate of the pool's size, from the most calls that its instance had at once."""
 
 
-class _ServicePools(Generic[_P]):
+class _ServicePools[P]:
     """The pools of one service, and its recent peak of calls in flight.
 
     The limit on the pools follows the peak instead of the current number of calls, so that the
@@ -126,7 +125,7 @@ class _ServicePools(Generic[_P]):
     """
 
     def __init__(self) -> None:
-        self.entries: dict[tuple[_Target, Destination], _Entry[_P]] = {}
+        self.entries: dict[tuple[_Target, Destination], _Entry[P]] = {}
         self.peak_in_flight = 0
         self.last_near_peak_s = 0.0
 
@@ -146,11 +145,11 @@ class _ServicePools(Generic[_P]):
         return sum(connections[POOLS_MIN:])  # The first pools are exempt.
 
 
-class _Shortcut(Generic[_P]):
+class _Shortcut[P]:
     """The pool that a target has used last. It is valid for one registration and certificate."""
 
     def __init__(
-        self, instance: Instance, certificate: object, entry: _Entry[_P], group: _ServicePools[_P]
+        self, instance: Instance, certificate: object, entry: _Entry[P], group: _ServicePools[P]
     ) -> None:
         self.instance = instance
         self.certificate = certificate
@@ -158,17 +157,17 @@ class _Shortcut(Generic[_P]):
         self.group = group
 
 
-class InstancePools(Generic[_P]):
+class InstancePools[P]:
     def __init__(
         self,
-        make: Callable[[Instance, Destination], _P],
-        is_busy: Callable[[_P], bool] | None = None,
+        make: Callable[[Instance, Destination], P],
+        is_busy: Callable[[P], bool] | None = None,
     ) -> None:
         """Start without pools. By default, a pool is busy while its instance has any call."""
         self._make = make
         self._is_busy = is_busy
-        self._groups: dict[LiveService, _ServicePools[_P]] = {}
-        self._shortcuts: dict[_Target, _Shortcut[_P]] = {}
+        self._groups: dict[LiveService, _ServicePools[P]] = {}
+        self._shortcuts: dict[_Target, _Shortcut[P]] = {}
         """A cache with which most calls find their pool without taking the lock."""
         self._lock = threading.Lock()
         self._next_sweep_s = 0.0
@@ -185,7 +184,7 @@ class InstancePools(Generic[_P]):
         port: WantedPort,
         needs_tls: bool,
         server_name: str = "",
-    ) -> _P:
+    ) -> P:
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
         target = endpoint, name, port, needs_tls, server_name
         instance = endpoint.record.instance
@@ -224,13 +223,13 @@ class InstancePools(Generic[_P]):
                 group.peak_in_flight = service.in_flight
         return entry.pool
 
-    def take_unused(self) -> Sequence[_P]:
+    def take_unused(self) -> Sequence[P]:
         """Remove and return the pools that are no longer needed. The caller must close them."""
         now_s = monotonic()
         if now_s < self._next_sweep_s and not self._has_grown:
             return ()
 
-        taken: list[_P] = []
+        taken: list[P] = []
         with self._lock:
             self._has_grown = False
             if now_s >= self._next_sweep_s:
@@ -239,7 +238,7 @@ class InstancePools(Generic[_P]):
             self._take_surplus(taken)
         return taken
 
-    def take_all(self) -> Sequence[_P]:
+    def take_all(self) -> Sequence[P]:
         with self._lock:
             groups = self._groups
             self._groups = {}
@@ -247,7 +246,7 @@ class InstancePools(Generic[_P]):
             _process_budget.remove(id(self))
         return [entry.pool for group in groups.values() for entry in group.entries.values()]
 
-    def _take_expired(self, cutoff_s: float, taken: list[_P]) -> None:
+    def _take_expired(self, cutoff_s: float, taken: list[P]) -> None:
         """Take each pool whose instance is leaving, or that was last used before ``cutoff_s``."""
         for service, group in list(self._groups.items()):
             for entry in sorted(group.entries.values(), key=lambda entry: entry.used_s):
@@ -264,7 +263,7 @@ class InstancePools(Generic[_P]):
             if not group.entries:
                 del self._groups[service]
 
-    def _take_surplus(self, taken: list[_P]) -> None:
+    def _take_surplus(self, taken: list[P]) -> None:
         """Take pools until both limits hold, beginning with the service that has the most pools."""
         groups = [group for group in self._groups.values() if group.has_more_than_minimum()]
         if not groups:
@@ -292,7 +291,7 @@ class InstancePools(Generic[_P]):
         _process_budget.record(id(self), max(connections, 0))
 
     def _take_random(
-        self, group: _ServicePools[_P], candidates: list[_Entry[_P]], taken: list[_P]
+        self, group: _ServicePools[P], candidates: list[_Entry[P]], taken: list[P]
     ) -> int:
         """Remove a random candidate, and take it unless it is busy. Return the connections freed.
 
@@ -302,7 +301,7 @@ class InstancePools(Generic[_P]):
         is_taken = self._take(group, entry, taken)
         return entry.connections if is_taken else 0
 
-    def _take(self, group: _ServicePools[_P], entry: _Entry[_P], taken: list[_P]) -> bool:
+    def _take(self, group: _ServicePools[P], entry: _Entry[P], taken: list[P]) -> bool:
         """Move a pool to ``taken`` and return True, unless it is busy."""
         # Remove the shortcut before the check, because ``of`` reads it without the lock. An attempt
         # is in flight before it calls ``of``. The check therefore either sees the attempt, or the

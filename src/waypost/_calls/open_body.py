@@ -17,7 +17,7 @@ Invariants:
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from time import monotonic_ns
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from waypost._balance.outcome import Outcome, outcome_of_error
 from waypost._calls.access_log import AccessEntry
@@ -32,7 +32,6 @@ _STALLED_NS: Final = 250_000_000
 
 The OpenAI SDK cancels its last read after 0.1 seconds, although the response is complete by then.
 """
-_T = TypeVar("_T")
 _Ending = Outcome | Literal["abandoned", "expired"]
 """An outcome, or the reason why there is none: the caller gave up, or its deadline passed."""
 
@@ -140,7 +139,7 @@ class OpenBody:
         """The attempt, or None if it has ended."""
         return next(iter(self._open), None)
 
-    def read(self, read: Callable[..., _T], *arguments: Any, **options: Any) -> _T:
+    def read[T](self, read: Callable[..., T], *arguments: Any, **options: Any) -> T:
         """Call a function that waits for the next part of the body, and return its result."""
         began_ns = monotonic_ns()
         try:

@@ -6,7 +6,7 @@ A failure is reported as one line with the attempted action, the registry addres
 import functools
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import click
 
@@ -43,9 +43,6 @@ NAMESPACE_SOURCES: Final = {
 class _OfService(Protocol):
     @property
     def service(self) -> str: ...
-
-
-_Item = TypeVar("_Item", bound=_OfService)
 
 
 def client_command(
@@ -141,7 +138,7 @@ async def default_namespace(server: str, option: str | None) -> str:
         return namespace_of(full_name)
 
 
-def in_namespace(registry: waypost.Registry, items: Iterable[_Item]) -> list[_Item]:
+def in_namespace[Item: _OfService](registry: waypost.Registry, items: Iterable[Item]) -> list[Item]:
     """Return the items of a list that are in the default namespace, or all if there is none."""
     return [item for item in items if is_listed(registry, item.service)]
 

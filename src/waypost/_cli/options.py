@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -16,7 +16,6 @@ from waypost.errors import Invalid, Unavailable, none_of
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _JSON: Final = "waypost.json"
 """The key under which click's context stores the value of ``--json``."""
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 # Choice cannot be subscripted at run time before click 8.2, so use Choice[str] only for type
 # checking.
@@ -110,10 +109,10 @@ def distinct_keys(
     return pairs
 
 
-def with_options(*options: Callable[[_F], _F]) -> Callable[[_F], _F]:
+def with_options[F: Callable[..., Any]](*options: Callable[[F], F]) -> Callable[[F], F]:
     """Combine option decorators into one. The help lists the options in the given order."""
 
-    def decorate(command: _F) -> _F:
+    def decorate(command: F) -> F:
         for option in reversed(options):
             command = option(command)
         return command
@@ -121,7 +120,7 @@ def with_options(*options: Callable[[_F], _F]) -> Callable[[_F], _F]:
     return decorate
 
 
-def address_option(command: _F) -> _F:
+def address_option[F: Callable[..., Any]](command: F) -> F:
     return click.option(
         "--server",
         envvar="WAYPOST",
@@ -132,7 +131,7 @@ def address_option(command: _F) -> _F:
     )(command)
 
 
-def namespace_option(command: _F) -> _F:
+def namespace_option[F: Callable[..., Any]](command: F) -> F:
     """Add ``--namespace``. The command receives None if the client should choose the namespace."""
     return click.option(
         "--namespace",
@@ -161,7 +160,7 @@ def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | 
     return namespace
 
 
-def secret_file_option(command: _F) -> _F:
+def secret_file_option[F: Callable[..., Any]](command: F) -> F:
     return click.option(
         "--secret-file",
         type=click.Path(exists=True, dir_okay=False),
@@ -261,7 +260,7 @@ def is_json_chosen() -> bool:
     return context is not None and bool(context.meta.get(_JSON))
 
 
-def json_option(command: _F) -> _F:
+def json_option[F: Callable[..., Any]](command: F) -> F:
     """Add the ``--json`` flag, whose value ``is_json_chosen`` returns."""
     return click.option(
         "--json",

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -16,10 +16,8 @@ from waypost._cli.options import is_json_chosen
 from waypost._cli.output import echo
 from waypost._os.terminal import warn
 
-_F = TypeVar("_F", bound=Callable[..., Any])
 
-
-def output_option(command: _F) -> _F:
+def output_option[F: Callable[..., Any]](command: F) -> F:
     """Add the ``--output`` option, which the command receives as ``file``."""
     return click.option(
         "--output",

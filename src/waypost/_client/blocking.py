@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Concatenate, Protocol, Self
 
 from waypost._balance.affinity import AffinityKey
 from waypost._balance.policy import PolicyFunction
@@ -31,38 +31,33 @@ from waypost._protocol.calls.call_settings import PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent
 
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
-_Wrapped = TypeVar("_Wrapped", bound=OnClientLoop)
-_Wrapped_co = TypeVar("_Wrapped_co", bound=OnClientLoop, covariant=True)
 
-
-class _Blocking(Protocol[_Wrapped_co]):
+class _Blocking[Wrapped: OnClientLoop](Protocol):
     """A blocking wrapper around an asyncio object."""
 
-    def _wrapped(self) -> _Wrapped_co:
+    def _wrapped(self) -> Wrapped:
         """Return the asyncio object, creating it if necessary."""
         ...
 
 
-def _waits_for(
-    method: Callable[Concatenate[_Wrapped, _P], Coroutine[Any, Any, _T]],
-) -> Callable[Concatenate[_Blocking[_Wrapped], _P], _T]:
+def _waits_for[Wrapped: OnClientLoop, **P, T](
+    method: Callable[Concatenate[Wrapped, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[_Blocking[Wrapped], P], T]:
     """Wrap an async method as a blocking method with the same signature and docstring."""
 
     @wraps(method)
-    def wait(self: _Blocking[_Wrapped], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def wait(self: _Blocking[Wrapped], /, *args: P.args, **kwargs: P.kwargs) -> T:
         wrapped = self._wrapped()  # pyright: ignore[reportPrivateUsage]
         return client_loop_of(wrapped).wait(method(wrapped, *args, **kwargs))
 
     return wait
 
 
-class _Recreated(Generic[_Wrapped]):
+class _Recreated[Wrapped: OnClientLoop]:
     """A wrapper that recreates a client-owned object, such as a watch, after a fork."""
 
     def __init__(
-        self, client: ForkSafeClient[Registry], create: Callable[[ClientCore], _Wrapped]
+        self, client: ForkSafeClient[Registry], create: Callable[[ClientCore], Wrapped]
     ) -> None:
         self._registry = client.get
         self._create = create
@@ -70,7 +65,7 @@ class _Recreated(Generic[_Wrapped]):
         self._live = registry, self._open(core_of(registry))
         """The client and its object. They are one value, so that threads see a matching pair."""
 
-    def _wrapped(self) -> _Wrapped:
+    def _wrapped(self) -> Wrapped:
         """Return the object of the current process, creating it first after a fork."""
         registry = self._registry()
         opened_by, wrapped = self._live
@@ -79,7 +74,7 @@ class _Recreated(Generic[_Wrapped]):
             self._live = registry, wrapped
         return wrapped
 
-    def _open(self, core: ClientCore) -> _Wrapped:
+    def _open(self, core: ClientCore) -> Wrapped:
         return self._create(core)
 
 

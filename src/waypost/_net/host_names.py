@@ -17,7 +17,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 from weakref import WeakKeyDictionary
 
 from waypost._net.name_caches import name_cache
@@ -41,7 +41,6 @@ Each lookup blocks a thread, so this limits the number of threads when a name se
 NAMES_MAX: Final = 4_096
 """The number of cached names at which the cache is cleared. The limit bounds memory use."""
 
-_T = TypeVar("_T")
 _Result = tuple[str, ...] | OSError | UnicodeError
 """The addresses of a name, or the error of its lookup."""
 
@@ -300,7 +299,7 @@ def server_names() -> HostNames:
     return _SERVER_NAMES[loop]
 
 
-async def try_each(addresses: Sequence[str], connect: Callable[[str], Awaitable[_T]]) -> _T:
+async def try_each[T](addresses: Sequence[str], connect: Callable[[str], Awaitable[T]]) -> T:
     """Call ``connect`` with each address until one call succeeds, and return its result.
 
     Raises:

@@ -6,21 +6,20 @@ would fill for days with the results for instances that are gone, so each node t
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from waypost.model._caches import VALIDATION_CACHES
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 _caches: list[Any] = []
 
 
-def name_cache(entries_max: int) -> Callable[[_Function], _Function]:
+def name_cache[Function: Callable[..., Any]](entries_max: int) -> Callable[[Function], Function]:
     """Return a ``functools.lru_cache`` decorator whose cache ``trim_name_caches`` can clear."""
 
-    def decorate(function: _Function) -> _Function:
+    def decorate(function: Function) -> Function:
         cached = lru_cache(entries_max)(function)
         _caches.append(cached)
-        return cast("_Function", cached)
+        return cast("Function", cached)
 
     return decorate
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import wraps
 from time import monotonic
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, Protocol
 
 from waypost._os.forks import after_fork, pause_during_forks
 from waypost._os.safe_logging import log
@@ -30,8 +30,6 @@ from waypost._os.threads import (
 )
 from waypost.errors import Invalid, Unavailable, WaypostError
 
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
 CLOSED: Final = "The client is closed. Open a new one with waypost.connect()."
 INHERITED: Final = (
     "The client was inherited from the parent process and cannot be used after a fork. Open a "
@@ -65,13 +63,13 @@ class ClientLoop:
         except RuntimeError:  # This thread has no running loop.
             return False
 
-    async def run(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    async def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on this loop and await its result. Cancellation is propagated."""
         if self.is_here:
             return await coroutine
         return await asyncio.wrap_future(self.submit(coroutine))
 
-    def wait(self, coroutine: Coroutine[Any, Any, _T]) -> _T:
+    def wait[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on this loop, and block until it finishes. An interrupt cancels it."""
         try:
             refuse_eventlet()  # Eventlet may have patched the process after the client was opened.
@@ -87,12 +85,12 @@ class ClientLoop:
         finally:
             future.cancel()  # This has an effect only if the wait was interrupted.
 
-    def call(self, function: Callable[[], _T]) -> _T:
+    def call[T](self, function: Callable[[], T]) -> T:
         """Call a non-blocking function on this loop, and return its result."""
         if self.is_here:
             return function()
 
-        async def call() -> _T:
+        async def call() -> T:
             return function()
 
         return self.wait(call())
@@ -107,11 +105,11 @@ class ClientLoop:
                 raise Unavailable(self._end_reason)
             self.loop.call_soon_threadsafe(function)
 
-    def submit(self, coroutine: Coroutine[Any, Any, _T]) -> OsFuture[_T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> OsFuture[T]:
         """Start a coroutine on this loop, or raise ``Unavailable`` if the loop has stopped."""
         with self._lock:
             if not self._end_reason:
-                future: OsFuture[_T] = OsFuture()
+                future: OsFuture[T] = OsFuture()
                 self.loop.call_soon_threadsafe(_start, coroutine, future)
                 return future
         coroutine.close()
@@ -128,7 +126,7 @@ class ClientLoop:
         self.end(INHERITED)
 
 
-def _start(coroutine: Coroutine[Any, Any, _T], future: OsFuture[_T]) -> None:
+def _start[T](coroutine: Coroutine[Any, Any, T], future: OsFuture[T]) -> None:
     """Run a coroutine as a task of the running loop, and link the task with a future."""
     task = asyncio.create_task(coroutine)
 
@@ -168,17 +166,13 @@ class Client(OnClientLoop, Protocol):
         ...
 
 
-_L = TypeVar("_L", bound=OnClientLoop)
-_C = TypeVar("_C", bound=Client)
-
-
-def on_client_loop(
-    method: Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]],
-) -> Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]]:
+def on_client_loop[L: OnClientLoop, **P, T](
+    method: Callable[Concatenate[L, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[L, P], Coroutine[Any, Any, T]]:
     """Decorate an async method to run on the client loop, regardless of where it is awaited."""
 
     @wraps(method)
-    async def run(self: _L, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    async def run(self: L, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await client_loop_of(self).run(method(self, *args, **kwargs))
 
     return run
@@ -285,11 +279,11 @@ after_fork(_threads.leave_behind)
 pause_during_forks(_threads.run_soon)
 
 
-def open_client(create_client: Callable[[ClientLoop], _C]) -> _C:
+def open_client[C: Client](create_client: Callable[[ClientLoop], C]) -> C:
     refuse_eventlet()
     thread = _threads.enter()
 
-    def begin() -> _C:
+    def begin() -> C:
         client = create_client(thread)
         thread.clients.add(client)
         return client
@@ -309,14 +303,14 @@ def has_closed(client: Client) -> None:
         _threads.leave(thread)
 
 
-class ForkSafeClient(Generic[_C]):
+class ForkSafeClient[C: Client]:
     """Opens a client on first use, and again in each forked child."""
 
-    def __init__(self, open_client: Callable[[], _C]) -> None:
+    def __init__(self, open_client: Callable[[], C]) -> None:
         self._open_client = open_client
         self._locks: dict[bool, LockType] = {}
         """The lock for a process that gevent has patched (True), and for any other (False)."""
-        self._client: _C | None = None
+        self._client: C | None = None
         self._is_closed = False
         _open_holders.add(self)
 
@@ -344,7 +338,7 @@ class ForkSafeClient(Generic[_C]):
             with suppress(WaypostError):
                 client_loop_of(client).wait(client.close())
 
-    def get(self) -> _C:
+    def get(self) -> C:
         with self._lock:
             if self._is_closed:
                 raise Unavailable(CLOSED)

@@ -6,9 +6,7 @@ parser sees the text, and it runs under ``clearing_locals``.
 
 from collections.abc import Generator
 from contextlib import contextmanager
-from typing import TypeVar, cast
-
-_T = TypeVar("_T")
+from typing import cast
 
 
 class _Concealed(str):
@@ -26,13 +24,13 @@ class _Concealed(str):
         return hash(self.text)
 
 
-def conceal(value: _T) -> _T:
+def conceal[T](value: T) -> T:
     """Return a placeholder for a string that is not empty, and any other value unchanged."""
     if not (isinstance(value, str) and value):
         return value
     concealed = _Concealed("<connection string>")
     concealed.text = reveal(value)
-    return cast("_T", concealed)
+    return cast("T", concealed)
 
 
 def reveal(text: str) -> str:

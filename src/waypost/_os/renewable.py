@@ -2,31 +2,30 @@
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from waypost._os.safe_logging import SafeLogger
 
 log: Final = SafeLogger("waypost")
-_T = TypeVar("_T")
 
 
-class Renewable(Generic[_T]):
+class Renewable[T]:
     """The result of ``load``, which is called again whenever one of the files has changed.
 
     A renewal replaces the files one after another, and may write them in place. ``load`` must
     raise an exception for such an incomplete state, so that the previous value stays in use.
     """
 
-    def __init__(self, files: Iterable[str | None], load: Callable[[], _T]) -> None:
+    def __init__(self, files: Iterable[str | None], load: Callable[[], T]) -> None:
         """Store the arguments. Empty entries of ``files`` stand for options that are not set."""
         self._files = [Path(file) for file in files if file]
         self._load = load
-        self._loaded: tuple[object, _T] | None = None
+        self._loaded: tuple[object, T] | None = None
         """The versions of the files at the last successful load, and its result."""
         self._reported: object = None
         """The versions of the files at the last warning."""
 
-    def current(self) -> _T:
+    def current(self) -> T:
         """Return the newest usable value. If there has never been one, raise ``load``'s error."""
         # Look before loading, so that a write during the load counts as another change.
         versions = [_version_of(file) for file in self._files]

@@ -18,9 +18,7 @@ from contextlib import suppress
 from functools import wraps
 from time import monotonic
 from traceback import format_exception
-from typing import Any, Final, NamedTuple, ParamSpec
-
-_P = ParamSpec("_P")
+from typing import Any, Final, NamedTuple
 
 HUB_WAIT_S: Final = 5.0
 """How long a record waits for gevent's hub, which never runs in a process such as uWSGI's master.
@@ -215,14 +213,14 @@ def report_fault(place: str) -> None:
         log.error(text, place, exc_info=sys.exception())
 
 
-def never_raises(function: Callable[_P, object]) -> Callable[_P, None]:
+def never_raises[**P](function: Callable[P, object]) -> Callable[P, None]:
     """Wrap a callback or a function that only keeps statistics, so that its errors are logged.
 
     The wrapper costs a call. On a hot path, use ``try`` and ``report_fault``, which cost nothing.
     """
 
     @wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> None:
+    def call(*args: P.args, **kwargs: P.kwargs) -> None:
         try:
             function(*args, **kwargs)
         except Exception:  # noqa: BLE001

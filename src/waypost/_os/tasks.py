@@ -8,21 +8,19 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from waypost._os.safe_logging import report_fault
-
-_T = TypeVar("_T")
 
 RESTART_S: Final = 1.0
 """The delay before a restart. It is shorter than a lease, and a lasting fault costs little CPU."""
 
 
-def start_task(name: str, work: Callable[[], Awaitable[_T]]) -> asyncio.Task[_T]:
+def start_task[T](name: str, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
     return asyncio.create_task(supervise(name, work), name=f"waypost {name}")
 
 
-async def supervise(name: str, work: Callable[[], Awaitable[_T]]) -> _T:
+async def supervise[T](name: str, work: Callable[[], Awaitable[T]]) -> T:
     """Run ``work`` until it returns or is canceled."""
     while True:
         try:

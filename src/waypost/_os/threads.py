@@ -19,7 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from waypost._os.safe_logging import own_threads, remember_main_hub, report_fault
 from waypost.errors import Invalid
@@ -27,7 +27,6 @@ from waypost.errors import Invalid
 if TYPE_CHECKING:
     import asyncio
 
-_T = TypeVar("_T")
 
 OsLock = _thread.RLock
 """A reentrant lock that gevent does not patch. Do not wait for I/O while holding it."""
@@ -135,7 +134,7 @@ def _greenlet_waiter(stack: ExitStack) -> _Waiter | None:
     return watcher.send, event.wait
 
 
-class OsFuture(Future[_T]):
+class OsFuture[T](Future[T]):
     """A future that greenlets and real threads can share. Call ``wait`` before ``result``."""
 
     def __init__(self) -> None:

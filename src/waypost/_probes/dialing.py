@@ -8,7 +8,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from waypost._net.host_names import HostNames, try_each
 from waypost._net.ip import Address, is_loopback, read_address
@@ -61,8 +61,6 @@ _ENDS_WITH_IPV4: Final = tuple(
     )
 )
 
-_T = TypeVar("_T")
-
 
 class NotDialled(Rejected):
     """Raised when the node declines to connect to an address, so the target's health is unknown."""
@@ -84,14 +82,14 @@ class ProbeDialer(Protocol):
         """Look up the names that ``dial`` needs, before the probe's timeout starts."""
         ...
 
-    async def dial(
+    async def dial[T](
         self,
         host: str,
         registered_from: str,
-        talk: Callable[[str], Awaitable[_T]],
+        talk: Callable[[str], Awaitable[T]],
         *,
         redirected_by: str = "",
-    ) -> _T:
+    ) -> T:
         """Call ``talk`` with each allowed IP address of a host until one call succeeds.
 
         ``redirected_by`` is the IP address of the server that has named ``host`` in a redirect.
@@ -113,14 +111,14 @@ class PlainDialer:
     async def load_names(self, host: str, registered_from: str) -> None:  # noqa: ARG002
         await self._names.load(host)
 
-    async def dial(
+    async def dial[T](
         self,
         host: str,
         registered_from: str,  # noqa: ARG002
-        talk: Callable[[str], Awaitable[_T]],
+        talk: Callable[[str], Awaitable[T]],
         *,
         redirected_by: str = "",  # noqa: ARG002
-    ) -> _T:
+    ) -> T:
         addresses = await self._names.resolve(host)
         allowed = [text for text in addresses if _may_be_dialled(text)]
         if not allowed:
@@ -130,7 +128,7 @@ class PlainDialer:
             )
         return await try_each(allowed, lambda address: self._counting(address, talk))
 
-    async def _counting(self, address: str, talk: Callable[[str], Awaitable[_T]]) -> _T:
+    async def _counting[T](self, address: str, talk: Callable[[str], Awaitable[T]]) -> T:
         if is_loopback(address):
             return await talk(address)
 

@@ -15,7 +15,7 @@ Older builds skip a field that they do not know, and ``as_of`` does the same.
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import inspect
@@ -23,7 +23,6 @@ from msgspec import inspect
 from waypost._protocol.versions import V1
 from waypost.errors import Rejected
 
-_Value = TypeVar("_Value")
 _encode: Final = msgspec.msgpack.Encoder().encode
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 _split_map: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
@@ -44,7 +43,7 @@ def require_version(value: object, version: int) -> None:
         )
 
 
-def as_of(value: _Value, version: int) -> _Value:
+def as_of[Value](value: Value, version: int) -> Value:
     """Return a value in which the fields that a cluster version lacks have their defaults."""
     content: Any = value
     if isinstance(value, msgspec.Struct):
@@ -60,7 +59,7 @@ def as_of(value: _Value, version: int) -> _Value:
         content = {key: as_of(item, version) for key, item in content.items()}
     elif type(value) in (list, tuple):
         content = type(content)([as_of(item, version) for item in content])
-    result: _Value = content
+    result: Value = content
     return result
 
 

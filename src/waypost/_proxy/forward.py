@@ -19,7 +19,7 @@ upgrade, a ``CallTunnel`` takes over both connections.
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from time import monotonic
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from waypost._calls.open_body import OpenBody, OpenWebSocket
 from waypost._calls.reuse import is_event_stream
@@ -51,7 +51,6 @@ _NOT_IN_TRAILERS: Final = frozenset((
 """The headers that the proxy checks or writes. Some servers merge trailers into the headers."""
 _CONTINUE: Final = 100
 """The interim status that lets a caller with ``Expect: 100-continue`` send its body."""
-_H = TypeVar("_H", bound=Head)
 
 
 class CallTunnel(Tunnel):
@@ -95,7 +94,7 @@ class WebSocketTunnel(CallTunnel):
             websocket.note_lost()
 
 
-def _with_safe_trailers(part: Part[_H]) -> Part[_H]:
+def _with_safe_trailers[H: Head](part: Part[H]) -> Part[H]:
     """Return a part without the trailers that could override a header of the proxy."""
     for name, _ in part.trailers:
         if name.lower() in _NOT_IN_TRAILERS:

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -54,8 +54,6 @@ from waypost.errors import Invalid
 if TYPE_CHECKING:
     from waypost._server.cluster.site_links import SiteLinks
 
-_T = TypeVar("_T")
-_L = TypeVar("_L", bound=Listener)
 log = logging.getLogger("waypost.server")
 
 _ALL_ADDRESSES: Final = frozenset(("0.0.0.0", "::", ""))
@@ -145,7 +143,7 @@ class Server:
             ports |= extension.tls_ports
         return ports
 
-    def listener(self, kind: type[_L]) -> _L | None:
+    def listener[L: Listener](self, kind: type[L]) -> L | None:
         """Return the running listener of the given class, or None if there is none."""
         return next((listener for listener in self._listeners if isinstance(listener, kind)), None)
 
@@ -463,7 +461,7 @@ class ServerThread:
             self._loop.call_soon_threadsafe(self._stopping.set)
             self._thread.join()
 
-    def submit(self, work: Coroutine[Any, Any, _T]) -> Future[_T]:
+    def submit[T](self, work: Coroutine[Any, Any, T]) -> Future[T]:
         """Schedule a coroutine on the server's event loop and return a future for its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop)
 

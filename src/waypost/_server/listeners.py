@@ -9,7 +9,7 @@ import importlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from waypost._server.api.http_server.app import AnyApi
     from waypost._server.api.http_server.server import HttpServer
 
-_L = TypeVar("_L", bound="Listener")
 log = logging.getLogger("waypost.server")
 
 _HTTP_MODULES: Final = ("http_server.server", "http_server.operators", "rest.app", "prometheus.app")
@@ -76,7 +75,7 @@ class ListenerContext(msgspec.Struct, frozen=True):
         self.node.on_new_access.append(notify)
         notify()
 
-    def running(self, kind: type[_L], port: str) -> _L:
+    def running[L: Listener](self, kind: type[L], port: str) -> L:
         """Return a listener that has opened its port, or raise ``Unavailable``."""
         for listener in self.listeners:
             if isinstance(listener, kind) and port in self.addresses:

@@ -31,13 +31,12 @@ rebuilt are not.
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from waypost._protocol.access.trust_rules import rule_name_of
 
 _NO_TOKEN: Final = "*"
 """The suffix of the accounts without a token, which is not a valid name for a trust rule."""
-_T = TypeVar("_T")
 
 
 def tenant_of(account: str) -> str:
@@ -78,20 +77,20 @@ def fair_room(free: int, held: int) -> int:
     return max(0, (free - held + 1) // 2)
 
 
-def in_turns(
-    items: Iterable[_T], account_of: Callable[[_T], str], size_of: Callable[[_T], int] = lambda _: 1
-) -> list[_T]:
+def in_turns[T](
+    items: Iterable[T], account_of: Callable[[T], str], size_of: Callable[[T], int] = lambda _: 1
+) -> list[T]:
     """Order a list so that its tenants advance at equal rates, and so do the subjects of each.
 
     For example, items of the tenants A, A, A, B, B are returned as A, B, A, B, A if their sizes are
     equal. The items of one account keep their order.
     """
 
-    def interleaved(queue: Iterable[_T], party_of: Callable[[_T], str]) -> list[_T]:
+    def interleaved(queue: Iterable[T], party_of: Callable[[T], str]) -> list[T]:
         """Sort the items by how much their party has been served once the item is done."""
         served = Counter[str]()
 
-        def finish_of(item: _T) -> int:
+        def finish_of(item: T) -> int:
             party = party_of(item)
             served[party] += size_of(item)
             return served[party]
@@ -189,13 +188,13 @@ class SharedLimit:
         return max(accounts, key=accounts.__getitem__)
 
 
-class FairQueue(Generic[_T]):
+class FairQueue[T]:
     """A queue of distinct items in which tenants take turns, and so do a tenant's subjects."""
 
     __slots__ = ("_tenants",)
 
     def __init__(self) -> None:
-        self._tenants = OrderedDict[str, OrderedDict[str, OrderedDict[_T, None]]]()
+        self._tenants = OrderedDict[str, OrderedDict[str, OrderedDict[T, None]]]()
         """The items by tenant and then by account. The innermost dict serves as an ordered set.
 
         On each level, the first key has the next turn. Empty accounts and tenants are removed.
@@ -204,7 +203,7 @@ class FairQueue(Generic[_T]):
     def __bool__(self) -> bool:
         return bool(self._tenants)
 
-    def push(self, account: str, item: _T) -> None:
+    def push(self, account: str, item: T) -> None:
         """Queue an item behind the others of its account, unless it is already among them."""
         tenant = tenant_of(account)
         try:
@@ -212,7 +211,7 @@ class FairQueue(Generic[_T]):
         except KeyError:  # The account has no items yet.
             self._tenants.setdefault(tenant, OrderedDict())[account] = OrderedDict({item: None})
 
-    def pop(self, limit: SharedLimit | None = None) -> _T | None:
+    def pop(self, limit: SharedLimit | None = None) -> T | None:
         """Remove and return the next item, or None if there is none.
 
         With a ``limit``, skip the accounts that have no room.
@@ -240,7 +239,7 @@ class FairQueue(Generic[_T]):
                 return item
         return None
 
-    def drain(self) -> Iterator[_T]:
+    def drain(self) -> Iterator[T]:
         """Remove and yield the items of one tenant after another, and likewise of its subjects.
 
         Each tenant moves to the back when its turn begins. If the caller stops early because its
@@ -265,7 +264,7 @@ class FairQueue(Generic[_T]):
                         self.remove(account, item)
                     yield item
 
-    def remove(self, account: str, item: _T) -> None:
+    def remove(self, account: str, item: T) -> None:
         """Remove an item that is in the queue."""
         tenant = tenant_of(account)
         accounts = self._tenants[tenant]

@@ -17,7 +17,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from waypost._application.options import for_program_in_file
 from waypost._application.private_ports import is_private
@@ -58,7 +58,6 @@ _OPENING_S: Final = 0.5
 _BYPASSES_MAX: Final = 100
 """The number of ports that are reported, which keeps a report small."""
 
-_T = TypeVar("_T")
 
 _LOOK_S: Final = 0.5
 """How often to check that the program still listens."""
@@ -203,7 +202,7 @@ class ProxyThread:
     def start(self) -> None:
         threading.Thread(target=self._loop.run_forever, name="waypost inbound", daemon=True).start()
 
-    def run(self, work: Coroutine[Any, Any, _T]) -> asyncio.Future[_T]:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Future[T]:
         """Run a coroutine on the proxy's thread, and return a future for its result."""
         return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
 

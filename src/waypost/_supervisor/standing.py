@@ -26,7 +26,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
@@ -142,8 +142,6 @@ class _Original(msgspec.Struct, frozen=True):
         return _copy_text(self.confirmation, f"the original was running at {self.address}")
 
 
-_T = TypeVar("_T")
-_Reason = TypeVar("_Reason", _StopOrder, _Original)
 _CACHE_FILES: Final = {_StopOrder: "superseded.json", _Original: "original.json"}
 
 
@@ -448,7 +446,7 @@ def kill_overdue(program: Program) -> None:
     warn(f"The program {program.why_killed}.")
 
 
-def _read(path: Path, kind: type[_T]) -> _T | None:
+def _read[T](path: Path, kind: type[T]) -> T | None:
     """Return the content of a JSON file, or None if it is missing or unreadable."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=kind)
@@ -468,7 +466,9 @@ def _remember(reason: _StopOrder | _Original) -> None:
             replace_cache_file(file, msgspec.json.encode(reason))
 
 
-def _remembered(kind: type[_Reason], own: Confirmation) -> _Reason | None:
+def _remembered[Reason: (_StopOrder, _Original)](
+    kind: type[Reason], own: Confirmation
+) -> Reason | None:
     """Return the reason in the cache file if it is about this confirmation, or else None."""
     file = _cache_file(kind)
     if file is None:

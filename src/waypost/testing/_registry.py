@@ -7,15 +7,13 @@ keeps running while a test blocks.
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate
 
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.testing._controller import FakeClock, RegistryController
 
-_T = TypeVar("_T")
-_P = ParamSpec("_P")
-_Method = Callable[Concatenate[RegistryController, _P], Coroutine[Any, Any, _T]]
+type _Method[**P, T] = Callable[Concatenate[RegistryController, P], Coroutine[Any, Any, T]]
 
 
 class _Running:
@@ -41,11 +39,11 @@ class _Controls:
         self._running = running
 
 
-def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
+def _blocking[**P, T](method: _Method[P, T]) -> Callable[Concatenate[_Controls, P], T]:
     """Wrap a controller method as a blocking method."""
 
     @wraps(method)
-    def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def call(self: _Controls, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
             asyncio.get_running_loop()
         except RuntimeError:
@@ -61,13 +59,13 @@ def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[_Controls, _P], _
     return call
 
 
-def _awaited(
-    method: _Method[_P, _T],
-) -> Callable[Concatenate[_Controls, _P], Coroutine[Any, Any, _T]]:
+def _awaited[**P, T](
+    method: _Method[P, T],
+) -> Callable[Concatenate[_Controls, P], Coroutine[Any, Any, T]]:
     """Wrap a controller method so that it can be awaited from any event loop."""
 
     @wraps(method)
-    async def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    async def call(self: _Controls, /, *args: P.args, **kwargs: P.kwargs) -> T:
         running = self._running  # pyright: ignore[reportPrivateUsage]
         work = method(running.controller, *args, **kwargs)
         return await asyncio.wrap_future(running.thread.submit(work))

@@ -8,7 +8,7 @@ from functools import partial
 from importlib import import_module
 from itertools import starmap
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx2
 
@@ -25,8 +25,6 @@ from waypost._protocol.native.commands import Command, Deregister
 from waypost._protocol.native.wire import NodeStatus, Resolve
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Unavailable, WaypostError
-
-_T = TypeVar("_T")
 
 
 class Cluster(clusters.Cluster):
@@ -178,7 +176,7 @@ class ThreadedCluster(Cluster):
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
 
-    def run(self, scenario: Coroutine[Any, Any, _T]) -> _T:
+    def run[T](self, scenario: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the nodes' loop, and return its result."""
         return asyncio.run_coroutine_threadsafe(scenario, self._loop).result()
 

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from waypost._os.threads import run_in_thread
 
@@ -38,7 +38,6 @@ LAST_LINES: Final = 5
 
 Five lines are enough to show the end of a traceback.
 """
-_T = TypeVar("_T")
 
 
 class DemoFailure(Exception):
@@ -154,9 +153,9 @@ async def until(condition: Callable[[], bool], what: str) -> None:
     await until_given(look, what, every_s=0.001)
 
 
-async def until_given(
-    look: Callable[[], Awaitable[_T | None]], what: str, *, every_s: float = 0.02
-) -> _T:
+async def until_given[T](
+    look: Callable[[], Awaitable[T | None]], what: str, *, every_s: float = 0.02
+) -> T:
     """Poll ``look`` and return its first truthy result. Raise ``DemoFailure`` on timeout."""
     deadline = time.monotonic() + WAIT_S_MAX
     while not (result := await look()):

@@ -18,14 +18,13 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from math import inf
 from time import monotonic, time
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from weakref import WeakSet
 
 from waypost._net.reusable_tls import BEGIN_FRAME, END_FRAME, HEADER
 from waypost._os.forks import after_fork
 from waypost._protocol.access.mutual_tls import ACCEPTED, HTTP1, REUSE_S, SPARE_S, SPARES_MAX
 
-_T = TypeVar("_T")
 _ACCEPTED_LINE: Final = ACCEPTED + b"\n"
 RECORD_BYTES: Final = 16 << 10
 """The maximum payload of a TLS record, and therefore of one read."""
@@ -62,7 +61,7 @@ def _reset() -> OSError:
     return ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
 
 
-async def _complete(sock: ssl.SSLSocket, operation: Callable[[], _T]) -> _T:
+async def _complete[T](sock: ssl.SSLSocket, operation: Callable[[], T]) -> T:
     """Repeat an operation until it no longer has to wait. A blocking socket waits by itself."""
     while True:
         try:

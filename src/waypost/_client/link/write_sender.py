@@ -11,7 +11,7 @@ that attaches the session.
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, Generic, TypeAlias, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -37,18 +37,17 @@ _HEAD_BYTES: Final = 16
 _UNKNOWN_OUTCOME: Final = (
     "The write may still be applied, so check the current state before retrying."
 )
-_T = TypeVar("_T")
 
 
-class _QueuedCommand(msgspec.Struct, Generic[_T], frozen=True):
+class _QueuedCommand[T](msgspec.Struct, frozen=True):
     """An encoded command that is not part of a batch yet."""
 
     body: bytes
-    tag: _T
+    tag: T
     cost: int
 
 
-class WriteBatch(Generic[_T]):
+class WriteBatch[T]:
     """A group of commands that are sent in one WRITE frame with a fixed id.
 
     If the response is lost, the batch is resent unchanged with the same id, possibly on another
@@ -57,7 +56,7 @@ class WriteBatch(Generic[_T]):
 
     __slots__ = ("body", "id", "may_be_applied", "number", "sent_at", "tags")
 
-    def __init__(self, number: int, batch_id: int, body: bytes, tags: list[_T]) -> None:
+    def __init__(self, number: int, batch_id: int, body: bytes, tags: list[T]) -> None:
         self.number = number
         self.id = batch_id
         self.body = body
@@ -72,7 +71,7 @@ class WriteBatch(Generic[_T]):
         """The event loop's time when the batch was first sent."""
 
 
-class WriteWindow(Generic[_T]):
+class WriteWindow[T]:
     """A sliding window of queued commands and unacknowledged batches.
 
     The registry deduplicates only the last ``WRITES_PER_CLIENT`` writes of a client. The window
@@ -88,8 +87,8 @@ class WriteWindow(Generic[_T]):
 
     def __init__(self, next_id: Callable[[], int]) -> None:
         self._next_id = next_id
-        self._waiting: list[_QueuedCommand[_T]] = []
-        self._in_flight: dict[int, WriteBatch[_T]] = {}
+        self._waiting: list[_QueuedCommand[T]] = []
+        self._in_flight: dict[int, WriteBatch[T]] = {}
         self._made = 0
         """The number of batches created so far, which is the ``number`` of the next batch."""
 
@@ -98,28 +97,28 @@ class WriteWindow(Generic[_T]):
         return len(self._in_flight)
 
     @property
-    def in_flight(self) -> list[WriteBatch[_T]]:
+    def in_flight(self) -> list[WriteBatch[T]]:
         """The unacknowledged batches, oldest first."""
         return list(self._in_flight.values())
 
     @property
-    def tags(self) -> list[_T]:
+    def tags(self) -> list[T]:
         """The tags of all unacknowledged commands, both sent and queued."""
-        tags: list[_T] = []
+        tags: list[T] = []
         for batch in self._in_flight.values():
             tags += batch.tags
         return tags + [command.tag for command in self._waiting]
 
-    def put(self, command: bytes, tag: _T, cost: int = 1) -> None:
+    def put(self, command: bytes, tag: T, cost: int = 1) -> None:
         """Queue an encoded command, with the result of ``cost_of`` for it."""
         self._waiting.append(_QueuedCommand(command, tag, cost))
 
-    def find(self, batch_id: int) -> WriteBatch[_T] | None:
+    def find(self, batch_id: int) -> WriteBatch[T] | None:
         return self._in_flight.get(batch_id)
 
-    def take(self) -> list[WriteBatch[_T]]:
+    def take(self) -> list[WriteBatch[T]]:
         """Pack queued commands into batches, as far as the window allows, and return them."""
-        taken: list[WriteBatch[_T]] = []
+        taken: list[WriteBatch[T]] = []
         waiting = self._waiting
         start = 0
         while start < len(waiting) and self._has_room():
@@ -136,11 +135,11 @@ class WriteWindow(Generic[_T]):
         del waiting[:start]
         return taken
 
-    def completed(self, batch: WriteBatch[_T]) -> None:
+    def completed(self, batch: WriteBatch[T]) -> None:
         """Remove a batch that no longer needs to be retried."""
         del self._in_flight[batch.id]
 
-    def forget(self, is_wanted: Callable[[_T], bool]) -> None:
+    def forget(self, is_wanted: Callable[[T], bool]) -> None:
         """Drop queued commands and in-flight batches for which no caller is waiting anymore."""
         self._waiting = [command for command in self._waiting if is_wanted(command.tag)]
         for batch in self.in_flight:
@@ -154,7 +153,7 @@ class WriteWindow(Generic[_T]):
         return self._made - oldest.number < WRITES_PER_CLIENT
 
 
-def _end_of_batch(waiting: list[_QueuedCommand[_T]], start: int) -> int:
+def _end_of_batch[T](waiting: list[_QueuedCommand[T]], start: int) -> int:
     """Return the index of the first command that does not fit. A batch has at least one."""
     size = _HEAD_BYTES
     cost = 0
@@ -174,7 +173,7 @@ class Written(msgspec.Struct, frozen=True, gc=False):
     outcome: Outcome
 
 
-_Batch: TypeAlias = "WriteBatch[asyncio.Future[Written]]"
+type _Batch = WriteBatch[asyncio.Future[Written]]
 
 
 class WriteSender:

@@ -23,7 +23,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -34,8 +34,6 @@ from waypost._protocol.native.change_counters import stamp_of
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import account_at, in_turns, is_address
 from waypost.errors import WaypostError
-
-_T = TypeVar("_T")
 
 STALE_AFTER_S: Final = 0.5
 """How long to wait for the node if a cached response exists. Some clients give up after 1 s."""
@@ -149,9 +147,9 @@ class Lookups:
         has_just_recovered = recovered_at_s > time.monotonic() - SETTLE_S
         return has_just_recovered and entry.fetched_s < recovered_at_s
 
-    async def fetch_with_short_timeout(
-        self, key: Key, fetch: Callable[[], Coroutine[Any, Any, _T]]
-    ) -> _T:
+    async def fetch_with_short_timeout[T](
+        self, key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]
+    ) -> T:
         """Return the result of ``fetch``, or raise ``TimeoutError`` after ``STALE_AFTER_S``.
 
         One late request per entry continues, so that a slow node still updates the cache. No other

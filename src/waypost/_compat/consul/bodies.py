@@ -13,7 +13,7 @@ Unknown fields are ignored, and values of the wrong type are rejected. JSON valu
 
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any, Final, NamedTuple, TypeVar, cast, get_args, get_origin
+from typing import Any, Final, NamedTuple, cast, get_args, get_origin
 
 import msgspec
 from msgspec import structs
@@ -24,7 +24,6 @@ from waypost._protocol.durations import parse_go_duration
 from waypost._protocol.field_limits import validate_json_size
 from waypost.model._limits import ITEMS_MAX
 
-_T = TypeVar("_T")
 UINT64_MAX: Final = 2**64 - 1
 """The largest value of Consul's indexes and flags, which are unsigned 64-bit integers."""
 ALIASES: Final = {"args": "scriptargs"}
@@ -44,7 +43,7 @@ This limits both the length and the number of the names. The largest form needs 
 """
 
 
-def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed") -> _T:
+def decode[T](content: bytes, form: type[T], prefix: str = "Request decode failed") -> T:
     """Decode a JSON body into ``form``, or raise a 400 error that starts with ``prefix``."""
     if not content.strip():
         raise ConsulError(400, f"{prefix}: EOF")

@@ -6,7 +6,7 @@ either reject an index of 0 or interpret it as "nothing changed".
 
 import contextlib
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -62,7 +62,6 @@ _MISSING: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
 Build = Callable[[], Awaitable[list[bytes]]]
 """A function that builds the JSON body of a response, in parts."""
-_T = TypeVar("_T")
 encode_json: Final = msgspec.json.Encoder().encode
 decode_json: Final = msgspec.json.Decoder().decode
 
@@ -156,7 +155,7 @@ class Call(msgspec.Struct):
     async def content(self) -> bytes:
         return await read_body(self.request)
 
-    async def body(self, form: type[_T]) -> _T:
+    async def body[T](self, form: type[T]) -> T:
         return decode(self.request.body or await self.content(), form)
 
     async def read(self, topic: Topic) -> Revision:

@@ -22,7 +22,7 @@ Whatever the views (``catalog_view``) begin to read from the catalog must be add
 
 from collections.abc import Callable, Hashable, Mapping
 from functools import partial
-from typing import Final, NamedTuple, TypeVar, TypeVarTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -52,9 +52,6 @@ from waypost._server.runtime.chunking import (
     sorted_cooperatively,
 )
 from waypost.model import InstanceId, InstanceKey, Record, Revision, ServiceName
-
-_T = TypeVar("_T")
-_Options = TypeVarTuple("_Options")
 
 _ANY_AGE_MS: Final = -1
 """The limit on staleness that accepts data of any age."""
@@ -125,12 +122,12 @@ class CachedService:
     def is_fallback(self, member: Member) -> bool:
         return member.is_suspect and self.offers[member.candidate].role == "serving"
 
-    def encode(
+    def encode[*Options, T](
         self,
         member: Member,
-        encode: Callable[[CatalogView, Record, *_Options], _T],
-        *options: *_Options,
-    ) -> _T:
+        encode: Callable[[CatalogView, Record, *Options], T],
+        *options: *Options,
+    ) -> T:
         """Return the cached result of ``encode`` for a view, the instance and the options."""
         # Hiding the secrets of checks is slow. The key has the whole checks instead, and the
         # context has the grants that decide what is hidden.
@@ -150,9 +147,9 @@ class CachedService:
         key = encode, self._context, member.row, surroundings, is_fallback, *options
         return self._cache.get(key, self._encode_afresh, member, encode, options)
 
-    def _encode_afresh(
-        self, member: Member, encode: Callable[..., _T], options: tuple[object, ...]
-    ) -> _T:
+    def _encode_afresh[T](
+        self, member: Member, encode: Callable[..., T], options: tuple[object, ...]
+    ) -> T:
         # A view from an earlier time slice could show older data than the key has.
         site = self._site
         view = CatalogView(site.reads.catalog, self._servers, site.datacenter, self._namespace)

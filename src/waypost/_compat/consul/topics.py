@@ -12,7 +12,7 @@ tags.
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -34,7 +34,6 @@ COALESCE_S: Final = 0.01
 
 The delay allows a burst of changes to be handled by a single refresh.
 """
-_Digest = TypeVar("_Digest")
 
 
 class Table:
@@ -123,7 +122,7 @@ class Table:
         self._wake_task = None
 
 
-class DigestTable(Table, Generic[_Digest]):
+class DigestTable[Digest](Table):
     """A topic for one property of all services, such as their tags or their nodes.
 
     The table stores the value of that property, or a hash of it, as the digest of each service, and
@@ -137,12 +136,12 @@ class DigestTable(Table, Generic[_Digest]):
     def __init__(
         self,
         reads: ReadView,
-        digest: Callable[[CatalogReader, ServiceName], Awaitable[_Digest]],
+        digest: Callable[[CatalogReader, ServiceName], Awaitable[Digest]],
         others: Callable[[], Revision],
     ) -> None:
         super().__init__(reads, others)
         self._digest = digest
-        self.rows: dict[ServiceName, _Digest] = {}
+        self.rows: dict[ServiceName, Digest] = {}
         """The digest of each service, as of the last ``refresh``."""
         self._digested_at: dict[ServiceName, Revision] = {}
         """The revision of each service when its digest was computed."""

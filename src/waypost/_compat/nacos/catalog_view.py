@@ -5,7 +5,7 @@ All clients that may see the same hosts share one ``HostList``, which caches the
 
 import math
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakValueDictionary
 
 from waypost._compat.nacos.host_finder import claimant_of
@@ -28,7 +28,6 @@ POLL_MS: Final = 3_000
 
 HTTP clients receive no push notifications, so the interval is short.
 """
-_T = TypeVar("_T")
 
 
 class CatalogView:
@@ -103,7 +102,7 @@ class CatalogView:
         return names
 
 
-def page_of(items: list[_T], number: int, size: int) -> list[_T]:
+def page_of[T](items: list[T], number: int, size: int) -> list[T]:
     """Return one page of items. Page numbers start at 1, and 0 is treated as 1, as in Nacos."""
     if size < 0:
         raise Invalid(f"The pageSize must not be negative, but it is {size}.", field="pageSize")

@@ -1,7 +1,7 @@
 """Parse Nacos HTTP request parameters from the query string and the form body."""
 
 import re
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -26,7 +26,6 @@ configuration routes accept a larger form, and its login token must be in the UR
 """
 _CHUNK: Final = re.compile(rb".{1,2048}[^%]*", re.DOTALL)
 """A part of a form value that is quick to decode and does not end inside an escape."""
-_T = TypeVar("_T")
 
 
 class Beat(msgspec.Struct, frozen=True, gc=False):
@@ -214,7 +213,7 @@ def _as_texts(pairs: dict[str, object] | None) -> dict[str, str | None]:
     }
 
 
-def _decode(field: str, text: str, kind: type[_T]) -> _T:
+def _decode[T](field: str, text: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(text, type=kind, strict=False)
     except UNDECODABLE as error:

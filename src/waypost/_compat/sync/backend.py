@@ -4,7 +4,7 @@ import asyncio
 import importlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -33,7 +33,6 @@ _UNREADABLE_MAX: Final = 1_000
 
 The limit bounds memory use when a watched key prefix contains a lot of unrelated data.
 """
-_T = TypeVar("_T")
 
 
 class Backend(ABC):
@@ -191,7 +190,7 @@ class SingleWrites(Backend):
         return refusals
 
 
-async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[object]]) -> None:
+async def for_each[T](items: Iterable[T], work: Callable[[T], Awaitable[object]]) -> None:
     """Call ``work`` for every item, with at most ``REQUESTS_MAX`` concurrent calls.
 
     If any call fails, the remaining calls are canceled.

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 from waypost._compat.sync.backend import Backend
 from waypost._compat.sync.current_warnings import CurrentWarnings
@@ -29,8 +29,6 @@ from waypost._os.rng import random
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
 from waypost.model import ServiceName
-
-_T = TypeVar("_T")
 
 log = logging.getLogger("waypost.sync")
 
@@ -92,7 +90,7 @@ async def connected(backend: Backend) -> AsyncGenerator[None]:
         await asyncio.wait([following])
 
 
-async def in_own_task(work: Coroutine[None, None, _T]) -> _T:
+async def in_own_task[T](work: Coroutine[None, None, T]) -> T:
     """Await ``work`` in a separate task, to isolate the caller from a ``TaskGroup`` failure.
 
     In Python 3.11.2, a failed ``TaskGroup`` leaves its parent task marked as being canceled. The

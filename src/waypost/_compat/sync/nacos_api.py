@@ -8,7 +8,7 @@ Source: https://nacos.io/en/docs/v1/open-api/
 
 import itertools
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import httpx2
 import msgspec
@@ -23,7 +23,6 @@ NO_SUCH_API: Final = (404, 410, 501)
 """The HTTP statuses with which Nacos responds to a path that it does not serve."""
 _V1: Final = "/v1/ns"
 _V3: Final = "/v3/admin/ns"
-_T = TypeVar("_T")
 
 
 class _NamesV1(msgspec.Struct, frozen=True):
@@ -61,8 +60,8 @@ class _Configs(msgspec.Struct, frozen=True, rename="camel"):
     pages_available: int = 1
 
 
-class _ResponseV3(msgspec.Struct, Generic[_T], frozen=True):
-    data: _T
+class _ResponseV3[T](msgspec.Struct, frozen=True):
+    data: T
 
 
 class NacosApi:
@@ -195,7 +194,7 @@ class NacosApi:
         return mapping
 
 
-def _decode(body: bytes, kind: type[_T], base_path: str) -> _T:
+def _decode[T](body: bytes, kind: type[T], base_path: str) -> T:
     if base_path != _V1:
         body = bytes(msgspec.json.decode(body, type=_ResponseV3[msgspec.Raw]).data)
     return msgspec.json.decode(body, type=kind)

@@ -30,7 +30,7 @@ See Envoy's ``als.proto`` and ``accesslog.proto``.
 from collections import Counter
 from collections.abc import Generator, Iterator
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 
@@ -102,8 +102,6 @@ _LOOKUP_COST: Final = 4
 """The number of entries that take as long to read as finding the instance at an address."""
 _BUFFERED_MS: Final = 2_000
 """The age that an entry can have on arrival. By default, Envoy sends its buffer every second."""
-
-_T = TypeVar("_T")
 
 
 class AbandonedAttempts:
@@ -407,7 +405,7 @@ class AccessLogs(ReportReader):
         return super().take_reports(consumer, period_ms)
 
 
-def _without_cost(steps: Steps[_T]) -> Generator[int, None, _T]:
+def _without_cost[T](steps: Steps[T]) -> Generator[int, None, T]:
     """Run the steps that build an address index, and report a cost of 0 for each.
 
     The caller stops reading when a step exceeds the client's budget, which a free step never does.
@@ -417,6 +415,6 @@ def _without_cost(steps: Steps[_T]) -> Generator[int, None, _T]:
         try:
             next(steps)
         except StopIteration as end:
-            result: _T = end.value
+            result: T = end.value
             return result
         yield 0

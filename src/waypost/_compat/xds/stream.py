@@ -20,21 +20,19 @@ The ``cluster_order`` of the CDS subscription records which of these actions are
 
 from abc import ABC, abstractmethod
 from collections.abc import Collection
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from waypost._compat.xds.resources import CDS, EDS, IN_ORDER, RDS, Kind, Response
 from waypost._compat.xds.subscription import ResourceFinder, Subscription
 from waypost.model import ServiceName
 
-_SubscriptionT = TypeVar("_SubscriptionT", bound=Subscription[Any])
 
-
-class XdsStream(ABC, Generic[_SubscriptionT]):
+class XdsStream[SubscriptionT: Subscription[Any]](ABC):
     """The subscriptions of one stream, and the order in which their responses are sent."""
 
     def __init__(self, finder: ResourceFinder) -> None:
         self._finder = finder
-        self._subscriptions: dict[Kind, _SubscriptionT] = {}
+        self._subscriptions: dict[Kind, SubscriptionT] = {}
         self._nonce = 0
 
     @property
@@ -43,7 +41,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         return sum(subscription.total_size for subscription in self._subscriptions.values())
 
     @property
-    def endpoints(self) -> _SubscriptionT | None:
+    def endpoints(self) -> SubscriptionT | None:
         return self._subscriptions.get(EDS)
 
     def ignores(self, kind: Kind) -> bool:
@@ -67,7 +65,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         ready = filter(self._may_send, self._subscriptions.values())
         return [(subscription.kind, name) for subscription in ready for name in subscription.due()]
 
-    def _may_send(self, subscription: _SubscriptionT) -> bool:
+    def _may_send(self, subscription: SubscriptionT) -> bool:
         """Return False if a subscription must wait for an ACK.
 
         Every subscription waits for the ACK of its own response. Routes also wait for the ACK of a
@@ -105,7 +103,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             self._remove_retired(clusters)
         return None
 
-    def _take_step(self, subscription: _SubscriptionT) -> Response | None:
+    def _take_step(self, subscription: SubscriptionT) -> Response | None:
         """Look up some of a subscription's dirty resources, and return any resulting response."""
         if subscription.is_unsupported:
             # An empty response would make Envoy delete its listeners without a warning.
@@ -118,7 +116,7 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             subscription.receipts.confirm_accepted()
         return response
 
-    def _repeat_endpoints(self, clusters: _SubscriptionT) -> None:
+    def _repeat_endpoints(self, clusters: SubscriptionT) -> None:
         """Schedule the endpoints of the replaced clusters, after those clusters have been sent.
 
         Envoy holds back a changed cluster, and all later ones, until it gets the endpoints again.
@@ -139,12 +137,12 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
         if not may_subscribe_later:
             replaced.clear()
 
-    def _release_routes(self, clusters: _SubscriptionT) -> None:
+    def _release_routes(self, clusters: SubscriptionT) -> None:
         """Stop delaying the routes once the client has acknowledged all clusters."""
         if clusters.is_idle:
             clusters.cluster_order.delays_routes = False
 
-    def _remove_retired(self, clusters: _SubscriptionT) -> None:
+    def _remove_retired(self, clusters: SubscriptionT) -> None:
         """Schedule the removal of the retired clusters, once the routes have been acknowledged."""
         routes = self._subscriptions.get(RDS)
         if routes is None or routes.is_idle:
@@ -154,5 +152,5 @@ class XdsStream(ABC, Generic[_SubscriptionT]):
             retired.clear()
 
     @abstractmethod
-    def _compose(self, subscription: _SubscriptionT) -> Response | None:
+    def _compose(self, subscription: SubscriptionT) -> Response | None:
         """Process the names that are due, and return a response if one is complete."""

@@ -19,7 +19,7 @@ A ``dict[str, None]`` serves as a set that keeps its order.
 """
 
 from collections.abc import Callable, Collection, Iterable
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from waypost._compat.xds.dirty_names import DirtyNames
 from waypost._compat.xds.limits import size_of, validate_count, validate_name
@@ -34,8 +34,6 @@ from waypost._compat.xds.names import (
 )
 from waypost._compat.xds.resources import CDS, EDS, LDS, Kind, Nack, Resource, Response
 from waypost.model import ServiceName
-
-_Sent = TypeVar("_Sent")
 
 WILDCARD: Final = "*"
 
@@ -219,7 +217,7 @@ class ResourceFinder(Protocol):
         ...
 
 
-class Subscription(Generic[_Sent]):
+class Subscription[Sent]:
     """A stream's subscription to one resource type.
 
     ``add`` and ``touch`` make names dirty. In each step, ``due`` selects some of the dirty names,
@@ -259,7 +257,7 @@ class Subscription(Generic[_Sent]):
         """
 
         # What the client has, and what it still has to get.
-        self.sent: dict[str, _Sent] = {}
+        self.sent: dict[str, Sent] = {}
         """The resources or versions that were sent to the client, keyed by name."""
         self.dirty = DirtyNames()
         self.outstanding: Response | None = None

@@ -19,7 +19,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from waypost._os.file_locks import try_lock
 from waypost._os.files import (
@@ -32,8 +32,6 @@ from waypost._os.files import (
     write_at,
 )
 from waypost.errors import Invalid
-
-_T = TypeVar("_T")
 
 LOCK_NAME = "lock"
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
@@ -125,7 +123,7 @@ class RealDisk:
             while len(self._reserve) < _RESERVE:
                 self._reserve.append(os.dup(self._dir))
 
-    def _with_a_file(self, work: Callable[[], _T]) -> _T:
+    def _with_a_file[T](self, work: Callable[[], T]) -> T:
         """Call ``work``, which opens a file.
 
         If the process is out of file descriptors, close one of the reserved descriptors and retry.

@@ -17,7 +17,7 @@ import re
 from collections import deque
 from collections.abc import Sequence
 from math import inf
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import httptools
 
@@ -36,7 +36,6 @@ _PER_HOP: Final = frozenset((
     b"transfer-encoding", b"upgrade", b"host",
 ))  # fmt: skip
 """The hop-by-hop headers and ``Host``, which become attributes of a head or are dropped."""
-_H = TypeVar("_H", bound=Head)
 
 _HTTP_UPGRADES: Final = (b"h2", b"http/", b"tls")
 """Offers to change HTTP itself. After such an upgrade, all requests would go to one server."""
@@ -44,7 +43,7 @@ _RAW_TARGET: Final = re.compile(rb"[A-Z]+ (/[!-~\x80-\xff]*) ")
 """The start of a request line. The group is its target, which may have non-ASCII bytes."""
 
 
-class PartCollector(Generic[_H]):
+class PartCollector[H: Head]:
     """Collects the headers and bodies that ``httptools`` reports, and turns them into parts.
 
     ``on_header`` collects headers until the reader builds a head from them and calls ``begin``.
@@ -64,13 +63,13 @@ class PartCollector(Generic[_H]):
         self.by_name: dict[bytes, bytes] = {}
         self.per_hop: dict[bytes, bytes] = {}
         self.is_in_body = False
-        self._head: _H | None = None
+        self._head: H | None = None
         """The head of the current message, until it is put into a part."""
         self._chunks: list[bytes] = []
         """The data since the latest part. The list is never replaced, because of ``on_body``."""
         self.on_body = self._chunks.append
         """llhttp calls this for each chunk, so a method in Python would slow down small chunks."""
-        self._parts: list[Part[_H]] = []
+        self._parts: list[Part[H]] = []
         self._bytes_since_part = 0
         """The total size of the reads since the latest one that produced a part."""
         self.field_count = 0
@@ -113,7 +112,7 @@ class PartCollector(Generic[_H]):
         self.repeats = {}
         self.field_count = 0
 
-    def begin(self, head: _H) -> None:
+    def begin(self, head: H) -> None:
         """Start a message with a head that the caller has built from the headers so far.
 
         The headers that ``Connection`` names are hop-by-hop, so they are removed from the head.
@@ -154,7 +153,7 @@ class PartCollector(Generic[_H]):
         self._head = None
         self._chunks.clear()
 
-    def take_parts(self, size: int) -> list[Part[_H]]:
+    def take_parts(self, size: int) -> list[Part[H]]:
         """Return the parts from a read of this many bytes."""
         if self._chunks and not self.is_in_body:
             self._chunks.clear()

@@ -7,7 +7,7 @@ and one write.
 
 import re
 from collections.abc import Container, Iterable, Sequence
-from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
+from typing import Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -77,13 +77,10 @@ class Response(Head, gc=False):
         return self.by_name.get(b"content-type", b"").decode("latin-1")
 
 
-_H_co = TypeVar("_H_co", bound=Head, covariant=True)
-
-
-class Part(msgspec.Struct, Generic[_H_co], frozen=True):
+class Part[H: Head](msgspec.Struct, frozen=True):
     """The next part of a message. An interim response is a part that has only a head."""
 
-    head: _H_co | None = None
+    head: H | None = None
     """The message's head, if this is its first part."""
     data: bytes = b""
     is_last: bool = False
@@ -113,9 +110,6 @@ class StreamError(NamedTuple):
 
 CLOSED: Final = StreamError("closed")
 REFUSED: Final = StreamError("refused")
-_Out_contra = TypeVar("_Out_contra", bound=Head, contravariant=True)
-_In_contra = TypeVar("_In_contra", bound=Head, contravariant=True)
-_In = TypeVar("_In", bound=Head)
 
 
 def error_of_loss(exc: Exception | None) -> StreamError:
@@ -123,10 +117,10 @@ def error_of_loss(exc: Exception | None) -> StreamError:
     return StreamError("unreachable") if isinstance(exc, TimeoutError) else CLOSED
 
 
-class Receiver(Protocol[_In_contra]):
+class Receiver[In: Head](Protocol):
     """The callbacks of a stream. After a callback has reported its end, no other is called."""
 
-    def on_part(self, part: Part[_In_contra]) -> None: ...
+    def on_part(self, part: Part[In]) -> None: ...
 
     def on_error(self, error: StreamError) -> None:
         """End the stream. A server can still respond to an invalid request during this call."""
@@ -138,7 +132,7 @@ class Receiver(Protocol[_In_contra]):
         """Note that the peer has stopped sending after its message, and may have left."""
 
 
-class Stream(Protocol[_Out_contra, _In]):
+class Stream[Out: Head, In: Head](Protocol):
     """Sends one message and receives the other.
 
     A stream ends with the last parts of both messages, an error, ``abort`` or ``take_over``. The
@@ -146,7 +140,7 @@ class Stream(Protocol[_Out_contra, _In]):
     stream may be taken over. The other methods do nothing after the end.
     """
 
-    receiver: Receiver[_In]
+    receiver: Receiver[In]
     """The code that gets a new stream sets this attribute first."""
 
     @property
@@ -154,7 +148,7 @@ class Stream(Protocol[_Out_contra, _In]):
         """Whether the peer reads too slowly. ``send`` still accepts any part."""
         ...
 
-    def send(self, part: Part[_Out_contra]) -> None: ...
+    def send(self, part: Part[Out]) -> None: ...
 
     def set_reading(self, is_wanted: bool) -> None:
         """Pause or resume the parts from the peer. Those that were already read still arrive."""

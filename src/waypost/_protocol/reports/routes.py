@@ -11,7 +11,7 @@ are never stored.
 
 import re
 from collections.abc import Hashable
-from typing import Final, TypeVar
+from typing import Final
 
 ROUTE_CHARS_MAX: Final = 200
 """The length of a route. It fits long gRPC method names."""
@@ -60,8 +60,6 @@ _CAMEL_CASE: Final = (
 _ORDINARY_PART: Final = re.compile(f"{_API_VERSION}|{_TERM_WITH_DIGITS}|{_CAMEL_CASE}|")
 """A part that is not an id. The last alternative accepts an empty part."""
 
-_K = TypeVar("_K", bound=Hashable)
-
 
 def path_of(target: str) -> str:
     """Return a request's target without the parts that can hold secrets."""
@@ -104,7 +102,7 @@ def is_route(text: str) -> bool:
     return 0 < len(text) <= ROUTE_CHARS_MAX and text.isascii() and text.isprintable()
 
 
-class RouteCounts(dict[_K, int]):
+class RouteCounts[K: Hashable](dict[K, int]):
     """A bounded table of counts, from which the frequent keys are never displaced.
 
     Besides its count, each key has a rank that grows with the count. If the table is full, a new
@@ -117,9 +115,9 @@ class RouteCounts(dict[_K, int]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._ranks: dict[_K, int] = {}
+        self._ranks: dict[K, int] = {}
 
-    def add(self, key: _K, count: int) -> None:
+    def add(self, key: K, count: int) -> None:
         rank = self._ranks.get(key, 0)
         if not rank and len(self._ranks) >= ROUTES_PER_REPORT_MAX:
             # Search a copy. The garbage collector can run at any point, and the finalizer of an

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Callable, Container, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from waypost._net.connection import Connection, Connections
 from waypost._net.reusable_tls import ReusableTls
@@ -28,7 +28,6 @@ from waypost._protocol.access.mutual_tls import (
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError
 
-_C = TypeVar("_C", bound=Connection)
 _STATUS_BYTES_MAX: Final = 2_048
 """The length of an inbound proxy's status line, which fits a reason with the longest names."""
 _LATE_HELLOS_MAX: Final = 2
@@ -48,13 +47,13 @@ class Dialer:
         self._loop = asyncio.get_running_loop()
         self.spares: dict[_ToInboundProxy, None] = {}
 
-    async def dial(
+    async def dial[C: Connection](
         self,
         to: Destination,
-        make: Callable[[Connections], _C],
+        make: Callable[[Connections], C],
         limit_s: float,
         alpn: Sequence[str] = (),
-    ) -> _C:
+    ) -> C:
         """Return a new connection, whose TLS offers the protocols in ``alpn``.
 
         ``make`` creates the connection's protocol object. ``limit_s`` is the timeout that the
@@ -98,9 +97,9 @@ class Dialer:
             on_error.pop_all()
         return tls
 
-    async def _reuse(
-        self, to: Destination, new_connection: Callable[[], _C], limit_s: float
-    ) -> _C | None:
+    async def _reuse[C: Connection](
+        self, to: Destination, new_connection: Callable[[], C], limit_s: float
+    ) -> C | None:
         """Return a connection over a spare, or None if there is no spare that works."""
         spare = next((spare for spare in reversed(self.spares) if spare.to == to), None)
         if spare is None:
@@ -131,12 +130,12 @@ class Dialer:
             unusable.close()  # An abort could discard the last data of the previous use.
         return None
 
-    async def _dial_inbound_proxy(
+    async def _dial_inbound_proxy[C: Connection](
         self,
         to: Destination,
-        new_connection: Callable[[], _C],
+        new_connection: Callable[[], C],
         retries_left: int = _LATE_HELLOS_MAX,
-    ) -> _C:
+    ) -> C:
         """Open a new connection to an inbound proxy, and wait for its status line."""
         context = to.mutual_tls.certificate.context(PROXIED)
         began_s = self._loop.time()
@@ -192,7 +191,7 @@ class _ToInboundProxy(ReusableTls):
         super().connection_lost(exc)
 
 
-class _StatusReader(asyncio.Protocol, Generic[_C]):
+class _StatusReader[C: Connection](asyncio.Protocol):
     """Reads the line with which an inbound proxy says whether a connection reaches the program.
 
     No request is sent before that line, so any request can go to another instance.
@@ -200,10 +199,10 @@ class _StatusReader(asyncio.Protocol, Generic[_C]):
 
     _transport: asyncio.BaseTransport
 
-    def __init__(self, new_connection: Callable[[], _C]) -> None:
+    def __init__(self, new_connection: Callable[[], C]) -> None:
         self._new_connection = new_connection
         self._input = b""
-        self.accepted: asyncio.Future[_C] = asyncio.get_running_loop().create_future()
+        self.accepted: asyncio.Future[C] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf
-from typing import TypeVar
 
 from waypost._balance.outcome import Outcome
 from waypost._calls.call import BalancedCall
@@ -13,16 +12,13 @@ from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.errors import ProxyError, connect_error
 from waypost._proxy.outbound.port import LocalPort
 
-_Connection = TypeVar("_Connection")
-_Response = TypeVar("_Response")
 
-
-class ProxyCall(BalancedCall[_Response]):
+class ProxyCall[Response](BalancedCall[Response]):
     port: LocalPort
 
-    async def connect(
-        self, to: Destination, dial: Callable[[float], Awaitable[_Connection]]
-    ) -> _Connection:
+    async def connect[Connection](
+        self, to: Destination, dial: Callable[[float], Awaitable[Connection]]
+    ) -> Connection:
         """Open the connection of the current attempt, or raise ``ProxyError``.
 
         ``dial`` opens the connection. Its argument is the timeout in seconds.

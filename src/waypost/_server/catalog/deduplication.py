@@ -27,8 +27,8 @@ Invariants:
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice, starmap, takewhile
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from itertools import islice, takewhile
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -47,7 +47,6 @@ _FORGOTTEN_SHARE: Final = 64
 Finding the first item of a dict requires skipping all slots deleted before it, so evicting one
 entry at a time would be slow.
 """
-_Key = TypeVar("_Key")
 
 BULK_MAX: Final = 1 << 20
 """The maximum total number of saved outcomes, about a million. It bounds the memory use."""
@@ -111,9 +110,9 @@ def identity_of_client(client: str) -> str:
     return identity if slash else ""
 
 
-def _keys_to_evict(
-    table: dict[_Key, Any], usage: Counter[str], identity_of: Callable[[_Key], str]
-) -> list[_Key]:
+def _keys_to_evict[Key](
+    table: dict[Key, Any], usage: Counter[str], identity_of: Callable[[Key], str]
+) -> list[Key]:
     """Return the oldest keys of a full table. ``usage`` has each identity's part of the table.
 
     If a tenant dominates the table, return only its keys. If one identity dominates that tenant's
@@ -123,7 +122,7 @@ def _keys_to_evict(
     for identity, size in usage.items():
         by_tenant[tenant_of(identity)] += size
 
-    keys: Iterable[_Key] = table
+    keys: Iterable[Key] = table
     tenant = _dominant(by_tenant)
     if tenant is not None:
         of_tenant = Counter(

@@ -21,7 +21,7 @@ import logging
 import secrets
 import ssl
 from collections.abc import Callable
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
 
@@ -61,7 +61,6 @@ The request takes three round trips with TLS, and the peer may be busy starting 
 """
 INVITE_TIMEOUT_S: Final = 20.0
 """The timeout for redeeming an invite, which waits for a commit that slow disks may delay."""
-_T = TypeVar("_T")
 
 log = logging.getLogger("waypost.cluster")
 
@@ -405,7 +404,7 @@ class _SingleRequestConnection(asyncio.Protocol):
         """The received data. An empty chunk means that the connection has closed."""
         self._transport: asyncio.Transport | None = None
 
-    async def send_request(self, request_frame: bytes, decode: Callable[[bytes], _T]) -> _T:
+    async def send_request[T](self, request_frame: bytes, decode: Callable[[bytes], T]) -> T:
         """Send the request, and return the decoded response or raise the server's error."""
         reader = FrameReader(REQUEST_BYTES_MAX)
         if self._transport is not None:

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from typing import Final, NamedTuple, TypeVarTuple
+from typing import Final, NamedTuple
 
 from waypost._consensus.core.contract import Write
 from waypost._consensus.storage.wal import Wal
@@ -39,7 +39,6 @@ The interval is short enough for writes to resume soon after space is freed, but
 _WAIT_S: Final = 2.0
 """How long a failing node waits for its last writes. A hung disk must not keep it from exiting."""
 _Job = Callable[[], None]
-Ts = TypeVarTuple("Ts")
 
 
 class _Phase(enum.Enum):
@@ -303,6 +302,6 @@ class DiskThread:
             self._has_space = has_space
             self._call_on_loop(self._on_space, has_space)
 
-    def _call_on_loop(self, callback: Callable[[*Ts], object], *args: *Ts) -> None:
+    def _call_on_loop[*Ts](self, callback: Callable[[*Ts], object], *args: *Ts) -> None:
         with contextlib.suppress(RuntimeError):  # The event loop may already be closed.
             self._loop.call_soon_threadsafe(callback, *args)

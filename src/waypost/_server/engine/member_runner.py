@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from typing import Concatenate, Final, ParamSpec
+from typing import Concatenate, Final
 
 from waypost._consensus.core.contract import Done, SnapshotMeta, Write
 from waypost._consensus.core.epoch import Peer
@@ -31,8 +31,6 @@ RECOVERING: Final = (
     "It recovers by itself once it reaches every other member and a leader. Start any member "
     "that is down."
 )
-
-P = ParamSpec("P")
 
 
 class EngineHealth:
@@ -159,7 +157,7 @@ class MemberRunner:
 
     # Passing events to the member
 
-    def feed(
+    def feed[**P](
         self, method: Callable[Concatenate[int, P], None], *args: P.args, **options: P.kwargs
     ) -> None:
         """Call ``method(now, *args, **options)``, and then run the work that results from it.
@@ -182,7 +180,7 @@ class MemberRunner:
             self.fail(error)
             raise
 
-    def feed_unless_stopping(
+    def feed_unless_stopping[**P](
         self, method: Callable[Concatenate[int, P], None], *args: P.args, **options: P.kwargs
     ) -> None:
         if not self.is_stopping:

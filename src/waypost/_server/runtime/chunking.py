@@ -8,7 +8,7 @@ when the response was started. All data in the response is at least as recent as
 
 import heapq
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from waypost._server.catalog.rows import Row
 from waypost._server.runtime.scheduler import Priority, Wakeup, scheduler
@@ -22,28 +22,27 @@ _LARGE_BYTES: Final = 256 << 10
 """The number and the total size of rows that the slowest API renders in about 25 ms."""
 _BATCH_BYTES: Final = 16 << 10
 """The total size of the rows in one step, which makes the overhead of a step negligible."""
-_T = TypeVar("_T")
-Steps = Generator[None, None, _T]
+type Steps[T] = Generator[None, None, T]
 """A computation that yields wherever it may be paused, and returns its result."""
 
 
-def at_once(steps: Steps[_T]) -> _T:
+def at_once[T](steps: Steps[T]) -> T:
     """Run a computation without pausing, and return its result."""
     while True:
         try:
             next(steps)
         except StopIteration as end:
-            result: _T = end.value
+            result: T = end.value
             return result
 
 
-async def in_slices(steps: Steps[_T]) -> _T:
+async def in_slices[T](steps: Steps[T]) -> T:
     """Run a computation in time slices, and return its result."""
     while True:
         try:
             next(steps)
         except StopIteration as end:
-            result: _T = end.value
+            result: T = end.value
             return result
         await pause()
 
@@ -75,7 +74,7 @@ async def pause(priority: Priority = Priority.BULK) -> None:
         await Wakeup(slices, priority).wake()
 
 
-async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:
+async def cooperatively[T](items: Iterable[T]) -> AsyncIterator[T]:
     """Iterate over items, waiting for a later slice whenever the current one is spent."""
     slices = scheduler()
     for item in items:
@@ -84,14 +83,14 @@ async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:
             await Wakeup(slices).wake()
 
 
-async def list_cooperatively(items: Iterable[_T]) -> list[_T]:
+async def list_cooperatively[T](items: Iterable[T]) -> list[T]:
     """Collect the items of a lazy iterable in time slices."""
     return [item async for item in cooperatively(items)]
 
 
-async def sorted_cooperatively(
-    items: Iterable[_T], key: Callable[[_T], Any] | None = None
-) -> Iterable[_T]:
+async def sorted_cooperatively[T](
+    items: Iterable[T], key: Callable[[T], Any] | None = None
+) -> Iterable[T]:
     """Sort items in short runs, and return an iterator that merges the runs lazily."""
     runs: list[list[Any]] = [[]]
     async for item in cooperatively(items):

@@ -20,7 +20,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVarTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -32,7 +32,6 @@ from waypost.model._names import command_argument
 
 log = logging.getLogger("waypost.server")
 
-_Args = TypeVarTuple("_Args")
 Finder = Callable[[], Iterable[NodeProblem]]
 """A function that returns the current problems of one component. It must be cheap to call."""
 Shows = Callable[[str], bool]
@@ -160,7 +159,7 @@ class Problems:
         )
         self.crashes[name] = NodeProblem("ComponentDown", "error", message, name)
 
-    def guard(self, callback: Callable[[*_Args], object], *args: *_Args) -> bool:
+    def guard[*Args](self, callback: Callable[[*Args], object], *args: *Args) -> bool:
         """Run a callback. If it raises an exception, report that and return False."""
         try:
             callback(*args)

@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from waypost._net.host_names import HostNames, address_family, try_each
 from waypost._net.ip import Address, is_loopback, read_address
@@ -42,8 +42,6 @@ NAME_TTL_S: Final = 5.0
 
 The TTL is short so that DNS changes take effect quickly.
 """
-
-_T = TypeVar("_T")
 
 
 class Dialer:
@@ -76,14 +74,14 @@ class Dialer:
                     is_busy=True,
                 )
 
-    async def dial(
+    async def dial[T](
         self,
         host: str,
         registered_from: str,
-        talk: Callable[[str], Awaitable[_T]],
+        talk: Callable[[str], Awaitable[T]],
         *,
         redirected_by: str = "",
-    ) -> _T:
+    ) -> T:
         """Call ``talk`` with each allowed address of a host until one call succeeds.
 
         Args:
@@ -172,7 +170,7 @@ class Dialer:
                 addresses.update(map(read_address, await self._names.resolve(registered_from)))
         return addresses
 
-    async def _counting(self, address: str, talk: Callable[[str], Awaitable[_T]]) -> _T:
+    async def _counting[T](self, address: str, talk: Callable[[str], Awaitable[T]]) -> T:
         """Call ``talk``, and count its connection toward the limit for the address."""
         if is_loopback(address):
             return await talk(address)

@@ -9,7 +9,7 @@ The format is positional MessagePack, and fields are only ever appended.
 """
 
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -306,10 +306,7 @@ class _Handshake(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
 
 
-_Message = TypeVar("_Message")
-
-
-def _decode_handshake(kind: type[_Message], body: bytes) -> _Message:
+def _decode_handshake[Message](kind: type[Message], body: bytes) -> Message:
     """Decode a handshake message, or raise ``Invalid`` if its version is not supported."""
     version = msgspec.msgpack.decode(body, type=_Handshake).version
     if version < PEER_VERSION:

@@ -16,7 +16,7 @@ import struct
 import sys
 from collections.abc import Callable
 from time import perf_counter
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from waypost._server.api.dns.message import QUERY_BYTES_MAX, write_truncated
 from waypost._server.api.dns.metrics import DnsMetrics
@@ -63,8 +63,7 @@ Address = tuple[Any, ...]
 SourceAddress = list[tuple[int, int, bytes]]
 """Ancillary data that sets a reply's source address, or an empty list to use the bound address."""
 Send = Callable[[bytes], None]
-_Pending = TypeVar("_Pending")
-Finish = Callable[[bytes, _Pending, Address, Send], None]
+type Finish[Pending] = Callable[[bytes, Pending, Address, Send], None]
 """A callback for a query that cannot be answered at once.
 
 It takes the raw query, the pending work, the client's address and a function that sends the reply.
@@ -137,15 +136,15 @@ def _network_of(host: str) -> str | bytes:
     return host.rpartition(".")[0]
 
 
-class Datagrams(Generic[_Pending]):
+class Datagrams[Pending]:
     """A bound UDP socket that answers DNS queries."""
 
     def __init__(
         self,
         family: int,
         address: Address,
-        reply: Callable[[bytes, Address], bytes | _Pending | None],
-        finish: Finish[_Pending],
+        reply: Callable[[bytes, Address], bytes | Pending | None],
+        finish: Finish[Pending],
         counts: DnsMetrics,
         rate: ReplyRate,
     ) -> None:

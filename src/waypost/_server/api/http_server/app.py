@@ -7,7 +7,7 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Final, Generic, Protocol, Self, TypeVar
+from typing import Any, Final, Protocol, Self
 
 import msgspec
 
@@ -99,10 +99,9 @@ Handler = Callable[..., Awaitable[Response]]
 It receives the request as its first argument and the path parameters as keyword arguments.
 """
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
-_Route = TypeVar("_Route", bound=AnyRoute)
 
 
-class HttpApi(ABC, Generic[_Route]):
+class HttpApi[Route: AnyRoute](ABC):
     """An API that routes requests to handlers and converts their errors to responses."""
 
     name = "http"
@@ -110,7 +109,7 @@ class HttpApi(ABC, Generic[_Route]):
     has_login = False
     """True if the protocol has its own login mechanism. See ``token_hashes_of``."""
 
-    def __init__(self, router: Router[_Route], reads: ReadView) -> None:
+    def __init__(self, router: Router[Route], reads: ReadView) -> None:
         self.router = router
         self.reads = reads
         """The view through which this API's handlers must read all catalog data."""
@@ -135,7 +134,7 @@ class HttpApi(ABC, Generic[_Route]):
         """Complete all long-polling requests before shutdown, and stop new ones from blocking."""
         return
 
-    def find(self, request: Request) -> tuple[PathRoutes[_Route], dict[str, str]]:
+    def find(self, request: Request) -> tuple[PathRoutes[Route], dict[str, str]]:
         """Check a request's head, and return the routes and the parameters of its path."""
         check_head(request.head)
         path = self.path_of(request)
@@ -145,7 +144,7 @@ class HttpApi(ABC, Generic[_Route]):
         return matched
 
     def start(
-        self, request: Request, resource: PathRoutes[_Route], parameters: dict[str, str]
+        self, request: Request, resource: PathRoutes[Route], parameters: dict[str, str]
     ) -> Awaitable[Response]:
         """Call the handler of the request's method. The result may raise ``ClientGone``."""
         if request.awaited is not None:
@@ -166,7 +165,7 @@ class HttpApi(ABC, Generic[_Route]):
         return request.path
 
     def observe(
-        self, resource: PathRoutes[_Route] | None, method: str, status: int, started_s: float
+        self, resource: PathRoutes[Route] | None, method: str, status: int, started_s: float
     ) -> None:
         """Record a request that started at a ``perf_counter`` time. Its path may be unknown."""
 
@@ -193,7 +192,7 @@ class HttpApi(ABC, Generic[_Route]):
         return None
 
     def call(
-        self, route: _Route, request: Request, parameters: dict[str, str]
+        self, route: Route, request: Request, parameters: dict[str, str]
     ) -> Awaitable[Response]:
         """Call the route's handler with the request and its path parameters."""
         response: Awaitable[Response] = route.handler(request, **parameters)

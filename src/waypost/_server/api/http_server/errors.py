@@ -6,7 +6,7 @@ except the Consul API use the status codes and headers defined here.
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from waypost._server.api.http_server.responses import (
     TEXT,
@@ -35,7 +35,6 @@ from waypost.errors import (
 
 ERROR_HEADER: Final = "x-waypost-error"
 """The header that marks an expired token. Most APIs have no field for Waypost's error code."""
-_Code = TypeVar("_Code")
 _INTERNAL: Final = "An internal error occurred. See the server log for details."
 
 
@@ -158,7 +157,7 @@ def status_of(error: WaypostError) -> int:
     return code_of(error, STATUSES)
 
 
-def code_of(error: BaseException, codes: Mapping[Any, _Code]) -> _Code:
+def code_of[Code](error: BaseException, codes: Mapping[Any, Code]) -> Code:
     """Return the code of an error's class, or of its nearest base class that has one."""
     return next(codes[kind] for kind in type(error).__mro__ if kind in codes)
 

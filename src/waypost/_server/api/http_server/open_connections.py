@@ -9,7 +9,7 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Hashable
 from operator import attrgetter
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from waypost._server.api.http_server.app import AtOnce
 from waypost._server.api.http_server.repeated import RepeatedRequests
@@ -17,8 +17,6 @@ from waypost._server.api.http_server.request import Request
 from waypost._server.indexes import discard_from
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.transport.fd_limits import Files
-
-_T = TypeVar("_T")
 
 CONNECTIONS_MAX: Final = 32_768
 """The maximum number of open HTTP connections.
@@ -36,23 +34,23 @@ An update cannot be split, and this many connections take about a millisecond.
 FULL: Final = "This node has reached its connection limit. Try another node."
 
 
-class EvictionOrder(Generic[_T]):
+class EvictionOrder[T]:
     """Groups of items, each ordered by the time of the latest ``touch``."""
 
     def __init__(self) -> None:
-        self._groups: dict[Hashable, OrderedDict[_T, None]] = {}
-        self._keys: dict[_T, Hashable] = {}
+        self._groups: dict[Hashable, OrderedDict[T, None]] = {}
+        self._keys: dict[T, Hashable] = {}
 
     def __len__(self) -> int:
         return len(self._keys)
 
-    def __contains__(self, item: _T) -> bool:
+    def __contains__(self, item: T) -> bool:
         return item in self._keys
 
     def size_of(self, key: Hashable) -> int:
         return len(self._groups.get(key, ()))
 
-    def touch(self, key: Hashable, item: _T) -> None:
+    def touch(self, key: Hashable, item: T) -> None:
         """Make an item the newest of a group, and remove it from any other group."""
         if self._keys.get(item) == key:
             self._groups[key].move_to_end(item)
@@ -61,11 +59,11 @@ class EvictionOrder(Generic[_T]):
             self._keys[item] = key
             self._groups.setdefault(key, OrderedDict())[item] = None
 
-    def discard(self, item: _T) -> None:
+    def discard(self, item: T) -> None:
         if (key := self._keys.pop(item, None)) is not None:
             discard_from(self._groups, key, item)
 
-    def pop(self, key: Hashable = None) -> _T:
+    def pop(self, key: Hashable = None) -> T:
         """Remove and return the oldest item of a group, by default of the largest group."""
         group = max(self._groups.values(), key=len) if key is None else self._groups[key]
         item = next(iter(group))

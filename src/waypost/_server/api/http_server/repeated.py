@@ -6,7 +6,7 @@ request. Only bytes that the parser has accepted are cached. Anything unusual go
 """
 
 import re
-from typing import Final, TypeVar
+from typing import Final
 
 from waypost._server.api.http_server.request import RequestHead
 from waypost.model._limits import HEADER_FIELDS_MAX
@@ -21,7 +21,6 @@ _REPEATED_MAX: Final = 1_024
 
 Clients can send any number of different requests, so a table is cleared when it is full.
 """
-_T = TypeVar("_T")
 _HEAD_END: Final = b"\r\n\r\n"
 _match_line: Final = re.compile(
     rb"(GET|PUT|POST|DELETE) (/[A-Za-z0-9/._~:@-]{0,512})(?:\?([A-Za-z0-9=&._-]{1,128}))? HTTP/1\.1"
@@ -99,7 +98,7 @@ class RepeatedRequests:
             _put(self._by_headers, headers, (head, int(length)))
 
 
-def _put(table: dict[bytes, _T], key: bytes, value: _T) -> None:
+def _put[T](table: dict[bytes, T], key: bytes, value: T) -> None:
     if len(table) >= _REPEATED_MAX:
         table.clear()
     table[key] = value

@@ -8,34 +8,32 @@ import re
 from collections.abc import Iterable, Mapping
 from functools import cached_property
 from types import MappingProxyType
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
 
-_Handler = TypeVar("_Handler")
 _PARAMETER: Final = re.compile(r"{(\w+)}")
 _SEGMENT: Final = "[^/]++"  # The possessive quantifier avoids useless backtracking.
 _NO_PATTERNS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
-class Route(msgspec.Struct, Generic[_Handler], frozen=True):
+class Route[Handler](msgspec.Struct, frozen=True):
     method: str
     path: str
-    handler: _Handler
+    handler: Handler
 
 
 AnyRoute = Route[Any]
-_Route = TypeVar("_Route", bound=AnyRoute)
 
 
-class PathRoutes(Generic[_Route]):
+class PathRoutes[RouteT: AnyRoute]:
     """The routes that share one path, keyed by method."""
 
     __slots__ = ("ending", "methods", "names", "path")
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self.methods: dict[str, _Route] = {}
+        self.methods: dict[str, RouteT] = {}
         self.names: list[str] = _PARAMETER.findall(path)
         _, _, last_segment = path.rpartition("/")
         self.ending = None if "{" in last_segment else last_segment
@@ -55,12 +53,12 @@ class PathRoutes(Generic[_Route]):
         return expression
 
 
-class _Matcher(Generic[_Route]):
+class _Matcher[RouteT: AnyRoute]:
     """Tries paths with parameters in order, with one regular expression."""
 
-    def __init__(self, resources: list[PathRoutes[_Route]], patterns: Mapping[str, str]) -> None:
+    def __init__(self, resources: list[PathRoutes[RouteT]], patterns: Mapping[str, str]) -> None:
         self._pattern = "|".join(resource.pattern(patterns) for resource in resources)
-        self.by_last_group: dict[int, tuple[PathRoutes[_Route], list[tuple[str, int]]]] = {}
+        self.by_last_group: dict[int, tuple[PathRoutes[RouteT], list[tuple[str, int]]]] = {}
         """Each path's routes and the group of each parameter, by the last of those groups."""
         last_group = 0
         for resource in resources:
@@ -74,7 +72,7 @@ class _Matcher(Generic[_Route]):
         return re.compile(self._pattern, re.DOTALL)
 
 
-class Router(Generic[_Route]):
+class Router[RouteT: AnyRoute]:
     """The route table of one API.
 
     Paths without parameters have the highest priority, followed by the paths with the longest
@@ -82,17 +80,17 @@ class Router(Generic[_Route]):
     """
 
     def __init__(
-        self, routes: Iterable[_Route], patterns: Mapping[str, str] = _NO_PATTERNS
+        self, routes: Iterable[RouteT], patterns: Mapping[str, str] = _NO_PATTERNS
     ) -> None:
         """Create a router. ``patterns`` maps parameter names to expressions without groups."""
-        self.resources: dict[str, PathRoutes[_Route]] = {}
+        self.resources: dict[str, PathRoutes[RouteT]] = {}
         for route in routes:
             resource = self.resources.setdefault(route.path, PathRoutes(route.path))
             assert route.method not in resource.methods, route
             resource.methods[route.method] = route
 
-        self._plain: dict[str, PathRoutes[_Route]] = {}
-        with_parameters: list[PathRoutes[_Route]] = []
+        self._plain: dict[str, PathRoutes[RouteT]] = {}
+        with_parameters: list[PathRoutes[RouteT]] = []
         for path, resource in self.resources.items():
             if resource.names:
                 with_parameters.append(resource)
@@ -110,7 +108,7 @@ class Router(Generic[_Route]):
             for ending in {None, *(resource.ending for resource in with_parameters)}
         }
 
-    def find(self, path: str) -> tuple[PathRoutes[_Route], dict[str, str]] | None:
+    def find(self, path: str) -> tuple[PathRoutes[RouteT], dict[str, str]] | None:
         """Return the routes that match a path and the path parameters, or None if none match."""
         resource = self._plain.get(path)
         if resource is not None:
@@ -127,7 +125,7 @@ class Router(Generic[_Route]):
         return resource, parameters
 
 
-def with_heads(routes: Iterable[_Route]) -> list[_Route]:
+def with_heads[RouteT: AnyRoute](routes: Iterable[RouteT]) -> list[RouteT]:
     """Return the routes plus a HEAD route for each GET route, using the same handler."""
     routes = list(routes)
     gets = [route for route in routes if route.method == "GET"]

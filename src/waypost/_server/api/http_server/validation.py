@@ -8,7 +8,7 @@ field and the limit. A client that sends its body slowly holds a task for at mos
 import asyncio
 import re
 from collections.abc import Collection, Mapping
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 from urllib.parse import parse_qsl
 
 from waypost._protocol.calls.call_target import PROBE_HEADER
@@ -42,7 +42,6 @@ may reach this node from its own machine on that client's behalf.
 _PERCENT: Final = ord("%")
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _NUMBER = re.compile(r"[0-9]{1,18}")
-_TYPE = TypeVar("_TYPE")
 
 
 def check_head(head: RequestHead) -> None:
@@ -191,7 +190,7 @@ class Parameters:
             )
         return values[0]
 
-    def choice(self, name: str, choices: Collection[_TYPE], default: _TYPE) -> _TYPE:
+    def choice[T](self, name: str, choices: Collection[T], default: T) -> T:
         """Return the value of a parameter, which must be one of ``choices``."""
         value = self.one(name, cast("str", default))
         if value not in choices:
@@ -199,7 +198,7 @@ class Parameters:
                 f"The parameter {name!r} is invalid. {none_of(value, map(str, choices))}",
                 field=name,
             )
-        return cast("_TYPE", value)
+        return cast("T", value)
 
     def number(self, name: str, default: int = 0) -> int:
         """Return the value of a parameter as a non-negative integer."""

@@ -1,7 +1,6 @@
 """Validate the commands of a native write, and convert them to the form that the log stores."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -38,9 +37,6 @@ from waypost.model import validate_instance, validate_instance_id, validate_serv
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, TEXT_CHARS_MAX
 
 ChecksFrom = Callable[[tuple[Check, ...]], tuple[Check, ...]]
-_Command = TypeVar(
-    "_Command", bound=ServiceCommand | PutCheck | DropCheck | ReportCheck | RecordRun
-)
 
 
 def prepare_commands(
@@ -183,7 +179,9 @@ def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckComma
     return _with_canonical_service(command)
 
 
-def _with_canonical_service(command: _Command) -> _Command:
+def _with_canonical_service[
+    Command: ServiceCommand | PutCheck | DropCheck | ReportCheck | RecordRun
+](command: Command) -> Command:
     """Return the command with its service name in canonical form."""
     service = validate_service(command.service)
     if service == command.service:

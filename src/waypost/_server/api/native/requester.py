@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -36,7 +36,6 @@ _TASK_BYTES: Final = 1_024
 
 Work = Callable[[], Coroutine[Any, Any, object]]
 """An async function that returns the body of a response."""
-_Request = TypeVar("_Request", bound=msgspec.Struct)
 
 
 class Requester:
@@ -174,7 +173,7 @@ class Requester:
         return task
 
 
-def within_limits(request: _Request) -> _Request:
+def within_limits[Request: msgspec.Struct](request: Request) -> Request:
     """Return a request after checking that its fields are within their limits."""
     validate_fields(request)
     return request

@@ -1,7 +1,7 @@
 """Decode a JSON request body, and turn the errors of msgspec into messages that name the field."""
 
 import re
-from typing import Any, Final, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -11,7 +11,6 @@ from waypost._server.api.http_server.validation import listed
 from waypost._server.api.rest.bodies import Batch
 from waypost.errors import Invalid, did_you_mean, none_of
 
-_STRUCT = TypeVar("_STRUCT", bound=msgspec.Struct)
 _NAME_CHARS_SHOWN: Final = 80
 
 # The messages of msgspec that ``_field_error`` rewords.
@@ -35,7 +34,7 @@ _RELATIONS: Final = {"<=": "at most", "<": "less than", ">=": "at least", ">": "
 _UNITS: Final = {"str": "characters", "array": "items", "object": "entries"}
 
 
-def decode(body: bytes, kind: type[_STRUCT]) -> _STRUCT:
+def decode[T: msgspec.Struct](body: bytes, kind: type[T]) -> T:
     """Decode a JSON body as ``kind``. Raise ``Invalid`` with the offending field on failure."""
     validate_json_size(body)
     try:

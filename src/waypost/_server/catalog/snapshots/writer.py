@@ -20,7 +20,7 @@ frame's list of rows is then replaced by a ``msgspec.Raw`` that has the same enc
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import accumulate, chain, islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -54,7 +54,6 @@ _ARRAY_HEADERS: Final = tuple(
     for count in range(ROWS_PER_FRAME + 1)
 )
 """The MessagePack header of an array, indexed by its length. ``0xc0`` is the encoding of None."""
-_Row = TypeVar("_Row")
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -265,9 +264,9 @@ def _join_as_array(rows: Collection[bytes]) -> Any:
     return msgspec.Raw(_ARRAY_HEADERS[len(rows)] + b"".join(rows))
 
 
-def _split_by_size(
-    rows: Iterable[_Row], sizes_of: Callable[[list[_Row]], Iterable[int]]
-) -> Iterator[list[_Row]]:
+def _split_by_size[Row](
+    rows: Iterable[Row], sizes_of: Callable[[list[Row]], Iterable[int]]
+) -> Iterator[list[Row]]:
     """Group rows into lists that each fill one frame. ``sizes_of`` measures the rows of a list."""
     remaining = iter(rows)
     while batch := list(islice(remaining, ROWS_PER_FRAME)):

@@ -6,15 +6,10 @@ more than one copy. An ``overlay`` lets the dry run of a transaction write witho
 """
 
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
-from typing import Any, Generic, TypeVar, cast
-
-K = TypeVar("K")
-V = TypeVar("V")
-
-C = TypeVar("C")
+from typing import Any, cast
 
 
-def overlay(under: dict[K, V], wrap: Callable[[V], V] | None = None) -> dict[K, V]:
+def overlay[K, V](under: dict[K, V], wrap: Callable[[V], V] | None = None) -> dict[K, V]:
     """Return a copy-on-write view of a dict.
 
     The view is valid only while the original dict is unchanged. If the caller mutates values in
@@ -23,7 +18,7 @@ def overlay(under: dict[K, V], wrap: Callable[[V], V] | None = None) -> dict[K, 
     return cast("dict[K, V]", _Overlay(under, wrap))
 
 
-class _Overlay(MutableMapping[K, V]):
+class _Overlay[K, V](MutableMapping[K, V]):
     __slots__ = ("_count", "_own", "_under", "_wrap")
 
     def __init__(self, under: Mapping[K, V], wrap: Callable[[V], V] | None) -> None:
@@ -67,7 +62,7 @@ class _Overlay(MutableMapping[K, V]):
         return (key for key, value in merged.items() if value is not None)
 
 
-class Capture(Generic[K, C]):
+class Capture[K, C]:
     """A point-in-time view of a table that can be iterated while the table changes.
 
     Invariant: a value is never modified until the capture has either copied it or yielded it.

@@ -27,7 +27,7 @@ import hashlib
 import secrets
 import time
 from collections.abc import Iterable
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -56,7 +56,6 @@ EMPTY_LOG_VERSION: Final = 1
 """The version of the head key once the log has been created. Each entry adds 1."""
 NO_MEMBER: Final = Peer(name="", address="")
 """The only member of an epoch that was created for diskless nodes, because an epoch needs one."""
-_T = TypeVar("_T")
 _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
@@ -247,7 +246,7 @@ def decode_entry(keys: Keys, kv: KeyValue, version: int) -> LogEntry:
     return LogEntry(version, kv.mod_revision, ulid, kv.value[0], kv.value[1:])
 
 
-def decoded(value: bytes, kind: type[_T], key: bytes) -> _T:
+def decoded[T](value: bytes, kind: type[T], key: bytes) -> T:
     """Decode a JSON value, raising ``CorruptData`` if it is malformed."""
     try:
         return msgspec.json.decode(value, type=kind)

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial
 from time import thread_time
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.tenants import FairQueue, SharedLimit, describe
@@ -32,16 +32,14 @@ _BURST_S: Final = 0.1
 _BATCH_S: Final = _BURST_S / 10
 """The extra time that the queue waits after it has used its share, so several checks can follow."""
 
-_T = TypeVar("_T")
-
 
 class InTurn(Protocol):
     """A function that runs a check when it is the sender's turn, and returns its result."""
 
-    async def __call__(self, check: Callable[[], _T]) -> _T: ...
+    async def __call__[T](self, check: Callable[[], T]) -> T: ...
 
 
-async def at_once(check: Callable[[], _T]) -> _T:
+async def at_once[T](check: Callable[[], T]) -> T:
     """Run a check without waiting for a turn."""
     return check()
 
@@ -91,8 +89,8 @@ class SignatureChecks:
         finally:
             self._logins.add(account, -1)
 
-    async def _in_turn(self, account: str, check: Callable[[], _T]) -> _T:
-        result: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
+    async def _in_turn[T](self, account: str, check: Callable[[], T]) -> T:
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._queue.push(account, _QueuedCheck(account, check, result))
         if not self._is_scheduled:
             self._run()

@@ -5,7 +5,7 @@ would pay for it in time and memory.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -27,7 +27,6 @@ MATCHES_MAX: Final = 1_000
 _TEXT_CHARS_MAX: Final = 1_024
 _ROWS_PER_STEP: Final = 128
 """Few enough that a step stays short even if every row has the largest possible size."""
-_T = TypeVar("_T")
 
 
 class _Searched(msgspec.Struct, array_like=True, gc=False):
@@ -52,20 +51,20 @@ _ARRAY_16: Final = b"\xdc"
 """The start of a MessagePack array, which its length follows in two bytes."""
 
 
-class _Matches(Generic[_T]):
+class _Matches[T]:
     """The matches of one kind, in the order in which they were found."""
 
     def __init__(self) -> None:
-        self.exact: list[_T] = []
-        self.partial: list[_T] = []
+        self.exact: list[T] = []
+        self.partial: list[T] = []
 
     def __len__(self) -> int:
         return len(self.exact) + len(self.partial)
 
-    def add(self, item: _T, *, is_exact: bool) -> None:
+    def add(self, item: T, *, is_exact: bool) -> None:
         (self.exact if is_exact else self.partial).append(item)
 
-    def page(self, offset: int, limit: int) -> list[_T]:
+    def page(self, offset: int, limit: int) -> list[T]:
         """Put exact matches first, so that 10.0.0.1 is not lost among 10.0.0.100 and the like."""
         return (self.exact + self.partial)[offset : offset + limit]
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -26,8 +26,6 @@ from waypost._server.registry.auth.principals import (
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.model import namespace_of
-
-_Event = TypeVar("_Event", PastChange, PastSplit, PastCallSettings)
 
 _OF_APPLICATIONS: Final = ("ReplicaMissing", "ReplicaUnrecorded", "ProgramStopped", "MountLost")
 """The kinds of problem whose subject begins with an application's name, or is "machine NAME"."""
@@ -62,7 +60,7 @@ def consumer_names(registry: NodeRegistry) -> Callable[[str], str]:
 def with_visible_authors(page: PastChanges, visible: VisibleIdentities) -> PastChanges:
     """Hide the authors and the witnesses in a history that the principal may not see."""
 
-    def masked(event: _Event) -> _Event:
+    def masked[Event: (PastChange, PastSplit, PastCallSettings)](event: Event) -> Event:
         return event if visible.shows(event.by) else replace(event, by=HIDDEN, address="")
 
     def with_witnesses(event: PastSplit) -> PastSplit:

@@ -1,7 +1,7 @@
 """Read, set and remove the routing rules of services."""
 
 from collections.abc import Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -15,7 +15,6 @@ from waypost.model import Revision, ServiceName, validate_service
 
 LISTED_BYTES_MAX: Final = 1 << 20
 """The maximum size of a list. It fits about 8,000 splits without rollouts, or 1,500 rollouts."""
-_T = TypeVar("_T")
 
 
 class RoutingOperations:
@@ -89,9 +88,9 @@ class RoutingOperations:
         return done.revision
 
 
-async def take_listed(items: Iterable[_T]) -> tuple[list[_T], bool]:
+async def take_listed[T](items: Iterable[T]) -> tuple[list[T], bool]:
     """Return the first items that fit in a list, and whether any were left out."""
-    listed = list[_T]()
+    listed = list[T]()
     size = 0
     async for item in cooperatively(items):
         size += len(msgspec.json.encode(item))

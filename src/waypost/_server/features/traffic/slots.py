@@ -13,7 +13,7 @@ from array import array
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import isnan, nan
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from waypost._protocol.native.diagnostics import TrafficSeries
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
@@ -41,7 +41,6 @@ CONSUMERS_MAX: Final = 1_000
 """The maximum number of consumers of a service per slot, which keeps a response small."""
 WINDOW_SLOTS: Final = 3
 """The number of slots behind the current figures, which is enough for a steady p99."""
-_K = TypeVar("_K")
 
 
 class Series:
@@ -263,7 +262,7 @@ class OpenSlot:
                 sums.add_counts(row.counts, reporter_kind, share)
 
 
-def _create(rows: SharedLimit, table: dict[_K, Sums], key: _K, identity: str) -> Sums | None:
+def _create[K](rows: SharedLimit, table: dict[K, Sums], key: K, identity: str) -> Sums | None:
     """Add a row to a table, or return None if the identity already has its share of ``rows``."""
     return table.setdefault(key, Sums()) if rows.take(identity) else None
 

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -35,7 +35,6 @@ _EXPORTED_BUCKETS: Final = {
 """The buckets that Prometheus receives, with their bounds, which double from 0.4 ms to 52 s."""
 _NO_INSTANCE_LABEL: Final = "(no instance)"
 """The version of the calls that found no instance. An error rate must include them."""
-_K = TypeVar("_K", str, tuple[str, str])
 
 
 class _InstanceSums(NamedTuple):
@@ -226,15 +225,17 @@ async def consumer_traffic(window: Window, shown_as: Callable[[str], str]) -> li
     return [ConsumerTraffic(name, traffic) for name, traffic in figures.items()]
 
 
-async def _totals(parts: Iterable[tuple[_K, Sums]]) -> dict[_K, Sums]:
+async def _totals[K: (str, tuple[str, str])](parts: Iterable[tuple[K, Sums]]) -> dict[K, Sums]:
     """Add up the sums that have the same key."""
-    totals: dict[_K, Sums] = {}
+    totals: dict[K, Sums] = {}
     async for key, sums in cooperatively(parts):
         totals[key] = total_of((totals[key], sums)) if key in totals else sums
     return totals
 
 
-async def _figures(window: Window, parts: Iterable[tuple[_K, Sums]]) -> dict[_K, TrafficFigures]:
+async def _figures[K: (str, tuple[str, str])](
+    window: Window, parts: Iterable[tuple[K, Sums]]
+) -> dict[K, TrafficFigures]:
     """Add up the sums that have the same key, and return their figures in the order of the keys."""
     totals = await _totals(parts)
     return {

@@ -10,7 +10,7 @@ restore, and nothing invalidates it. Values that are no longer used expire.
 import asyncio
 from collections.abc import Callable, Hashable, Iterator
 from contextvars import Context
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from waypost._server.catalog.rows import pack
@@ -26,8 +26,6 @@ Prometheus has the longest default interval between polls, which is one minute.
 _ENTRY_BYTES: Final = 400
 """The approximate memory overhead of the Python objects of one key and its value."""
 
-_T = TypeVar("_T")
-_Inputs = TypeVarTuple("_Inputs")
 _Key = tuple[Hashable, ...]
 _Generation = dict[_Key, tuple[Any, int]]
 """Each value with its size in bytes."""
@@ -49,23 +47,23 @@ class Encodings:
         self._is_aging = False
         """True from the start of the timer until the old values have been dropped."""
 
-    def call(self, encode: Callable[[*_Inputs], _T], *inputs: *_Inputs) -> _T:
+    def call[*Inputs, T](self, encode: Callable[[*Inputs], T], *inputs: *Inputs) -> T:
         """Return ``encode(*inputs)``, which must depend on nothing but the inputs.
 
         The inputs must be hashable, and the result immutable. msgspec must support both.
         """
         key = encode, inputs
         entry = self._young.get(key) or self._revive(key) or self._add(key, encode(*inputs))
-        value: _T = entry[0]
+        value: T = entry[0]
         return value
 
-    def get(self, key: _Key, encode: Callable[[*_Inputs], _T], *arguments: *_Inputs) -> _T:
+    def get[*Inputs, T](self, key: _Key, encode: Callable[[*Inputs], T], *arguments: *Inputs) -> T:
         """Like ``call``, for a function that reads more than its arguments.
 
         ``key`` must contain everything that affects the result, including a principal's grants.
         """
         entry = self._young.get(key) or self._revive(key) or self._add(key, encode(*arguments))
-        value: _T = entry[0]
+        value: T = entry[0]
         return value
 
     def _revive(self, key: _Key) -> tuple[Any, int] | None:

@@ -7,7 +7,7 @@ Nothing invalidates a value: each request names the version that it needs, and o
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterator
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 from weakref import WeakValueDictionary
 
 from waypost._server.runtime.scheduler import Wakeup, scheduler
@@ -26,8 +26,6 @@ are soon freed.
 """
 _ENTRY_BYTES: Final = 512
 """The approximate memory overhead of a cache entry, which bounds the number of empty responses."""
-
-_T = TypeVar("_T")
 
 
 class Version(NamedTuple):
@@ -73,13 +71,13 @@ class SharedResponses:
             return None
         return entry.value
 
-    async def get(
+    async def get[T](
         self,
         key: Hashable,
         version: Callable[[], Version],
-        build: Callable[[], Awaitable[tuple[_T, int]]],
+        build: Callable[[], Awaitable[tuple[T, int]]],
         lane: Hashable,
-    ) -> _T:
+    ) -> T:
         """Return a value that is at least as recent as ``version()`` is now.
 
         ``build`` returns a new value and its size in bytes, including the size of its key. Values
@@ -91,11 +89,11 @@ class SharedResponses:
         while True:
             value = self.find(key, *needed)
             if value is not None:
-                return cast("_T", value)
+                return cast("T", value)
 
             # A value whose build began after this call is recent enough, whatever its version.
             if key in self._entries and self._entries[key].number > earlier_builds:
-                return cast("_T", self._entries[key].value)
+                return cast("T", self._entries[key].value)
 
             if key not in self._waiting:
                 return await self._build(key, version, build, lane)
@@ -105,13 +103,13 @@ class SharedResponses:
             self._waiting[key].append(wakeup)
             await wakeup
 
-    async def _build(
+    async def _build[T](
         self,
         key: Hashable,
         version: Callable[[], Version],
-        build: Callable[[], Awaitable[tuple[_T, int]]],
+        build: Callable[[], Awaitable[tuple[T, int]]],
         lane: Hashable,
-    ) -> _T:
+    ) -> T:
         self._waiting[key] = []
         try:
             async with self._lanes.setdefault(lane, asyncio.Lock()):

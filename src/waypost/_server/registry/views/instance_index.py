@@ -7,7 +7,7 @@ watch removes no entries, so each lookup verifies that an instance still has the
 
 from collections.abc import Callable, Collection, Hashable, Iterator
 from itertools import islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
@@ -17,7 +17,6 @@ from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import InstanceKey, Record
 
-_Value = TypeVar("_Value", bound=Hashable)
 _SPARE: Final = 1_024
 """The number of extra stale entries that are allowed before the index is rebuilt.
 
@@ -27,7 +26,7 @@ _INDEXED_AT_ONCE: Final = 2_000
 """The number of instances that a synchronous lookup indexes itself, which takes about 10 ms."""
 
 
-class _KeysByValue(Generic[_Value]):
+class _KeysByValue[Value: Hashable]:
     """A mapping from each value to a set of instance keys.
 
     Most values belong to only one instance. Such a key is stored directly, which saves a lot of
@@ -35,15 +34,15 @@ class _KeysByValue(Generic[_Value]):
     """
 
     def __init__(self) -> None:
-        self._entries: dict[_Value, InstanceKey | dict[InstanceKey, None]] = {}
+        self._entries: dict[Value, InstanceKey | dict[InstanceKey, None]] = {}
 
-    def get(self, value: _Value) -> list[InstanceKey]:
+    def get(self, value: Value) -> list[InstanceKey]:
         entry = self._entries.get(value)
         if entry is None:
             return []
         return list(entry) if isinstance(entry, dict) else [entry]
 
-    def add(self, value: _Value, key: InstanceKey) -> bool:
+    def add(self, value: Value, key: InstanceKey) -> bool:
         """Add a key under a value. Return True if it was not there already."""
         entry = self._entries.get(value)
         if entry is None:
@@ -60,7 +59,7 @@ class _KeysByValue(Generic[_Value]):
         self._entries[value] = {entry: None, key: None}
         return True
 
-    def discard(self, value: _Value, key: InstanceKey) -> None:
+    def discard(self, value: Value, key: InstanceKey) -> None:
         entry = self._entries.get(value)
         if isinstance(entry, dict):
             entry.pop(key, None)
@@ -70,7 +69,7 @@ class _KeysByValue(Generic[_Value]):
             del self._entries[value]
 
 
-class InstanceIndex(Generic[_Value]):
+class InstanceIndex[Value: Hashable]:
     """An index of the registry's instances by one property.
 
     A large catalog takes long to index, so a *build* is a generator that indexes one instance per
@@ -78,7 +77,7 @@ class InstanceIndex(Generic[_Value]):
     the index and replaces the generator.
     """
 
-    def __init__(self, reads: ReadView, values_of: Callable[[Record], Collection[_Value]]) -> None:
+    def __init__(self, reads: ReadView, values_of: Callable[[Record], Collection[Value]]) -> None:
         """Create an empty index. ``values_of`` returns the values to index an instance under."""
         self._reads = reads
         self._values_of = values_of
@@ -91,14 +90,14 @@ class InstanceIndex(Generic[_Value]):
     def _reset(self) -> None:
         """Empty the index, and prepare a new build, which the next lookup runs."""
         self._generation += 1
-        self._keys: _KeysByValue[_Value] = _KeysByValue()
+        self._keys: _KeysByValue[Value] = _KeysByValue()
         self._added = 0
         """The number of instances indexed since the last reset, including removed instances."""
         self._build_steps = self._build()
         self._is_build_scheduled = False
         """Whether ``find_at_once`` has passed ``_build_steps`` to the scheduler."""
 
-    async def find(self, value: _Value) -> list[Record]:
+    async def find(self, value: Value) -> list[Record]:
         """Return the instances with a property value, sorted by service and id."""
         # Finish the build. A reset may prepare a new build during a pause, which must finish too.
         while True:
@@ -112,7 +111,7 @@ class InstanceIndex(Generic[_Value]):
         records = (self._verified(value, key) for key in keys)
         return [record async for record in cooperatively(records) if record is not None]
 
-    def find_at_once(self, value: _Value) -> list[Record]:
+    def find_at_once(self, value: Value) -> list[Record]:
         """Return the matching instances synchronously.
 
         If the index must be built first and the catalog is large, the build continues in the
@@ -134,7 +133,7 @@ class InstanceIndex(Generic[_Value]):
             self._stop_watch = None
             self._reset()
 
-    def _verified(self, value: _Value, key: InstanceKey) -> Record | None:
+    def _verified(self, value: Value, key: InstanceKey) -> Record | None:
         """Return an indexed instance, or remove the entry and return None if it is stale."""
         record = self._reads.catalog.find(*key)
         if record is not None and value in self._values_of(record):
