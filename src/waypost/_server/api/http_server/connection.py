@@ -16,11 +16,11 @@ has been sent.
 import asyncio
 import logging
 from collections import deque
+from contextvars import Context
 from functools import partial
 from time import monotonic, perf_counter
 from typing import Final, cast
 
-from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
 from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.request import ClientGone, HttpClient, Request
@@ -368,10 +368,7 @@ class HttpConnection(asyncio.Protocol):
 
         response = None if request.head.has_body else self._dispatcher.at_once(request)
         if response is None:
-            serving = self._dispatcher.serve(request)
-            task = EagerTask(self._loop, serving, partial(self._handler_ended, request))
-            request.task = task
-            task.start()
+            self._start_handler(request)
         elif isinstance(response, BufferedResponse):
             request.respond(response)
         else:  # The result is a future, after which ``_end_wait`` handles the request again.
@@ -382,6 +379,16 @@ class HttpConnection(asyncio.Protocol):
 
         if was_holding:
             self._reader.count_memory()
+
+    def _start_handler(self, request: Request) -> None:
+        """Run a request's handler until it first waits. Most handlers end before that."""
+        # The empty contexts keep the next request from inheriting this one's principal.
+        serving = self._dispatcher.serve(request)
+        task = asyncio.Task(serving, loop=self._loop, context=Context(), eager_start=True)
+        if task.done():
+            self._handler_ended(request, task)
+        else:
+            task.add_done_callback(partial(self._handler_ended, request), context=Context())
 
     def _end_wait(self, _: object) -> None:
         """Handle the first request again, now that the future from ``at_once`` is done."""
@@ -401,9 +408,10 @@ class HttpConnection(asyncio.Protocol):
         if not request.keeps_alive:
             self._begin_close()
 
-    def _handler_ended(self, request: Request, error: BaseException | None) -> None:
+    def _handler_ended(self, request: Request, task: asyncio.Task[None]) -> None:
         """Continue with the next request after a handler has ended."""
-        if error is not None and not isinstance(error, ClientGone | asyncio.CancelledError):
+        error = None if task.cancelled() else task.exception()
+        if error is not None and not isinstance(error, ClientGone):
             log.error("A request failed with an unexpected error.", exc_info=error)
 
         request.task = None  # This breaks a reference cycle.

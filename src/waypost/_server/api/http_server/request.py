@@ -8,7 +8,6 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from waypost._server.api.http_server.eager_task import EagerTask
 from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.responses import BufferedResponse, Header, framed_head
 from waypost._server.features.agents.sessions import ForwardingAgent
@@ -152,7 +151,7 @@ class Request(msgspec.Struct, eq=False):
     """
 
     # The progress of the handler. The connection sets these fields.
-    task: EagerTask | asyncio.Future[None] | None = None
+    task: asyncio.Future[None] | None = None
     """The work in progress, which ``cancel`` cancels: the handler's task, or ``awaited``."""
     awaited: asyncio.Future[None] | None = None
     """The future that ``HttpApi.at_once`` has returned in order to be called again later, if any.
