@@ -191,8 +191,7 @@ def _escapes(stream: TextIO, *styles: StyleType) -> tuple[str, str]:
     if console.legacy_windows:  # It would show the sequences as text.
         return "", ""
 
-    # rich 10.7 ignores the ``end`` of ``print`` for a ``Text``, so it is given twice.
-    sample = Text("?", end="", spans=[Span(0, 1, style) for style in styles])
+    sample = Text("?", spans=[Span(0, 1, style) for style in styles])
     with console.capture() as capture:
         console.print(sample, end="")
     before, _, after = capture.get().partition("?")

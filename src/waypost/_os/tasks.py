@@ -7,7 +7,6 @@ any message. The work must be able to start again after an exception at any poin
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from types import SimpleNamespace
 from typing import Any, Final
 
 from waypost._os.safe_logging import report_fault
@@ -48,26 +47,3 @@ async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
         async with asyncio.timeout(timeout_s):
             await event.wait()
     event.clear()
-
-
-def _repair_cancellation() -> None:
-    """Make ``asyncio.CancelledError`` the class that futures raise, which it normally is.
-
-    If gevent is installed, ``ddtrace-run`` 4.16.1 imports asyncio and unloads it. On Python 3.11,
-    the C futures keep the class from that import, so every timeout would end its task without a
-    message.
-    """
-    # Cancel a future to see which class it raises. It needs only ``get_debug`` from its loop.
-    loop: Any = SimpleNamespace(get_debug=lambda: False)
-    future: asyncio.Future[None] = asyncio.Future(loop=loop)
-    future.cancel()
-    try:
-        future.result()
-    except BaseException as error:
-        if type(error).__name__ != "CancelledError":
-            raise
-        for module in asyncio, asyncio.exceptions:
-            vars(module)["CancelledError"] = type(error)
-
-
-_repair_cancellation()

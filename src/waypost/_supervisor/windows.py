@@ -44,8 +44,7 @@ class WindowsProgram:
 
     @property
     def exit_code(self) -> int:
-        # Before Python 3.12, sys.exit() accepts only signed 32-bit numbers on Windows.
-        return ctypes.c_int32(self.ended.result()).value
+        return self.ended.result()
 
     @property
     def crash(self) -> str:
@@ -60,9 +59,9 @@ class WindowsProgram:
     def end(self, number: int) -> None:
         self._stop_requests.add(number)
 
-        # In Python 3.11, send_signal raises SystemError if this call fails.
-        if not _kernel.GenerateConsoleCtrlEvent(signal.CTRL_BREAK_EVENT, self._process.pid):
-            error = ctypes.WinError(ctypes.get_last_error())  # For example, there is no console.
+        try:
+            self._process.send_signal(signal.CTRL_BREAK_EVENT)
+        except OSError as error:  # For example, there is no console.
             warn(f"Killing the program, because it cannot receive Ctrl-Break ({error}).")
             self.kill()
 

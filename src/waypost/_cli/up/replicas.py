@@ -149,7 +149,7 @@ class Replica:
             self._stopped_s = monotonic()
             try:
                 self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
-            except OSError, SystemError:  # Python 3.11 raises the second one on Windows.
+            except OSError:  # On Windows, there may be no console.
                 say(self.prefix, "Killing the program, because it cannot be asked to stop.")
                 self.kill()
 

@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, cast
 
@@ -66,7 +66,7 @@ async def connected(backend: Backend) -> AsyncGenerator[None]:
     async def follow() -> WaypostError:
         while True:
             try:
-                await in_own_task(backend.follow())
+                await backend.follow()
             except Exception as error:  # noqa: BLE001 - each library has its own exceptions
                 backend.attempts += 1
                 if backend.attempts >= len(backend.location.addresses):
@@ -88,24 +88,6 @@ async def connected(backend: Backend) -> AsyncGenerator[None]:
     finally:
         following.cancel()
         await asyncio.wait([following])
-
-
-async def in_own_task[T](work: Coroutine[None, None, T]) -> T:
-    """Await ``work`` in a separate task, to isolate the caller from a ``TaskGroup`` failure.
-
-    In Python 3.11.2, a failed ``TaskGroup`` leaves its parent task marked as being canceled. The
-    next ``asyncio.timeout`` that expires in that task then raises ``CancelledError`` instead of
-    ``TimeoutError``.
-    """
-    try:
-        return await asyncio.create_task(work)
-    except Exception as error:
-        # If a TaskGroup fails while it is being canceled, it raises its own errors instead of
-        # CancelledError. Restore the cancellation here, or the caller would retry and never stop.
-        task = asyncio.current_task()
-        if task and task.cancelling():
-            raise asyncio.CancelledError from error
-        raise
 
 
 def user_error(backend: Backend, error: BaseException) -> WaypostError:
@@ -245,7 +227,7 @@ class OneWaySync:
         try:
             async with asyncio.timeout(None) as timeout:
                 self._running_write = timeout
-                return await in_own_task(_apply_steps(self._reconciler, steps, self._target))
+                return await _apply_steps(self._reconciler, steps, self._target)
         finally:
             self._running_write = None
 
@@ -453,7 +435,7 @@ class Sync:
 
         while True:
             try:
-                await in_own_task(backend.follow())
+                await backend.follow()
             # Catch all exceptions, because each client library raises different exception types.
             except Exception as error:
                 log.debug("The connection to %s failed.", backend.name, exc_info=True)

@@ -136,7 +136,7 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
         commands = commands[1:]
         protocol = protocol or acts_for.protocol
         catalog.services.author = Author(protocol, acts_for.name, acts_for.address)
-        for command in commands:  # In Python 3.11, a comprehension would cost a call per write.
+        for command in commands:
             run = COMMANDS[type(command)]
             try:
                 outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))

@@ -168,7 +168,6 @@ class PeerLink(asyncio.Protocol):
         """Wait before the next attempt to connect. ``connect_now`` ends the wait early."""
         wait_ms = RECONNECT.wait_ms(failures, 0.5 + self._manager.random())
         with contextlib.suppress(TimeoutError):
-            # Avoid wait_for, which in Python 3.11 can swallow the cancellation of this task.
             async with asyncio.timeout(wait_ms / 1000):
                 await self._connect_now.wait()
 
@@ -241,7 +240,7 @@ class PeerLink(asyncio.Protocol):
         self._is_flush_due = False
         if self._outbox and self._transport is not None:
             self._has_sent = True
-            # CPython 3.12 needs nonempty chunks.
+            # An empty chunk can hang asyncio's transport (gh-155888).
             self._transport.writelines([*filter(None, self._outbox)])
         self._outbox = []
         self._outbox_bytes = 0

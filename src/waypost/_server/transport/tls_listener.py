@@ -30,10 +30,7 @@ from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE
 
 _PEEK_EVERY_S: Final = 0.02
-"""How often to look for a client's first bytes on Windows, which has no ``SO_RCVLOWAT``.
-
-Before Python 3.13, asyncio does not wait at all for less than one tick of the clock (16 ms) there.
-"""
+"""How often to look for a client's first bytes on Windows, which has no ``SO_RCVLOWAT``."""
 
 _HANDSHAKES_AT_ONCE: Final = 4
 """The number of TLS handshakes to start before pausing to serve existing clients.

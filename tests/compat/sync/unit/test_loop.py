@@ -41,8 +41,6 @@ class LossyBackend(SingleWrites):
 
 
 async def test_sync_continues_after_a_failed_write() -> None:
-    """On Python 3.11.2, a timeout after a failed TaskGroup once stopped the sync silently."""
-
     source = LossyBackend("consul://a", BackendEntry("i", Instance("s", "i", "h", 80)))
     target = LossyBackend("consul://b")
     running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())

@@ -12,7 +12,7 @@ from tests.support.nodes import LocalServer
 async def test_every_chunk_of_a_response_has_data(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``selector_events.py`` of CPython 3.12.15 depends on that."""
+    """An empty chunk can hang asyncio's transport (gh-155888)."""
     chunks: list[bytes] = []
 
     def record(transport: _SelectorSocketTransport, parts: list[bytes]) -> None:

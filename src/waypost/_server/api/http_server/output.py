@@ -87,7 +87,7 @@ class Output:
         if self._is_tls:
             write_to_tls(transport, b"".join(parts))
         else:
-            transport.writelines([*filter(None, parts)])  # CPython 3.12 needs nonempty chunks.
+            transport.writelines([*filter(None, parts)])  # An empty chunk hangs (gh-155888).
 
         if self.is_full:
             self._count_unread(transport, parts)

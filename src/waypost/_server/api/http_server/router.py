@@ -119,10 +119,7 @@ class Router[RouteT: AnyRoute]:
         if match is None or match.lastindex is None:
             return None
         resource, groups = matcher.by_last_group[match.lastindex]
-        parameters: dict[str, str] = {}
-        for name, group in groups:  # In Python 3.11, a comprehension would cost a call.
-            parameters[name] = match[group]
-        return resource, parameters
+        return resource, {name: match[group] for name, group in groups}
 
 
 def with_heads[RouteT: AnyRoute](routes: Iterable[RouteT]) -> list[RouteT]:
