@@ -8,7 +8,7 @@ The oracle detects forged messages that get through. Writes are checked against 
 the end.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -45,9 +45,7 @@ from waypost._server.pki.node_keys import PeerCredentials, require_secret
 from waypost._server.registry.auth.principals import OperatorPrincipal, Principal
 from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
 from waypost.model import Instance
-
-if TYPE_CHECKING:
-    from simulator.simulation import Simulation
+lazy from simulator.simulation import Simulation
 
 ATTACKERS_EVERY: Final = 4
 """One seed in this many includes attackers. The other seeds run without authentication."""

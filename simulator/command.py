@@ -8,19 +8,27 @@ import sys
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
+lazy from rich.progress import (
+    BarColumn,
+    MofNCompleteColumn,
+    Progress,
+    TextColumn,
+    TimeElapsedColumn,
+)
 
 from simulator.plan import ENGINES, Engine, generate_plan
 from waypost._cli import exits
 from waypost._cli.options import Word, is_json_chosen, json_option
 from waypost._cli.output import is_for_people, print_json, print_table
-
-if TYPE_CHECKING:
-    from simulator.many_seeds import Summary
-    from simulator.run import Outcome
+lazy from simulator.many_seeds import Summary, run_all
+lazy from simulator.report import format_run, render_page
+lazy from simulator.run import Outcome, run_plan
+lazy from simulator.shrink import shrink
+lazy from simulator.trace import text
 
 FAILURES_SHOWN: Final = 3
 """How many failing seeds are shrunk and reported in detail.
@@ -100,10 +108,6 @@ class _RangeSummary(msgspec.Struct, frozen=True):
 
 
 def _run_one(engine: Engine, seed: int, out: Path, *, trace: bool) -> int:
-    from simulator.report import format_run
-    from simulator.run import run_plan
-    from simulator.trace import text
-
     plan = generate_plan(seed, engine)
     outcome = run_plan(plan, details=True)
     failure = outcome.failure
@@ -121,8 +125,6 @@ def _run_one(engine: Engine, seed: int, out: Path, *, trace: bool) -> int:
 
 
 def _run_many(engine: Engine, seeds: range, jobs: int, out: Path) -> int:
-    from simulator.many_seeds import Summary, run_all
-
     summary = Summary(engine)
     for_people = is_for_people()
     began = time.perf_counter()
@@ -155,10 +157,6 @@ def _run_many(engine: Engine, seeds: range, jobs: int, out: Path) -> int:
 
 def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     """Shrink a failing seed, print its events and write its timeline."""
-    from simulator.report import format_run, render_page
-    from simulator.run import run_plan
-    from simulator.shrink import shrink
-
     plan = generate_plan(seed, engine)
     failure = run_plan(plan).failure
     assert failure is not None, (
@@ -173,8 +171,6 @@ def _report_failure(engine: Engine, seed: int, out: Path) -> None:
 
 def _with_progress(outcomes: Iterable[Outcome], summary: Summary, total: int) -> Iterator[Outcome]:
     """Yield the outcomes while showing a progress bar."""
-    from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
-
     columns = (
         TextColumn("{task.description}"),
         BarColumn(),

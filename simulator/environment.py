@@ -1,14 +1,12 @@
 """The interface between a simulated machine and the rest of the simulation."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from simulator.network_messages import Reply
 from waypost._consensus.core.contract import Nid, Ns
 from waypost._consensus.epochs.member import MemberStatus
-
-if TYPE_CHECKING:
-    from simulator.machine import Machine
+lazy from simulator.machine import Machine
 
 
 class MachineEnvironment(Protocol):

@@ -4,7 +4,7 @@ Real nodes send a snapshot in chunks. Here a transfer is atomic, which makes no 
 log.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from simulator.environment import MachineEnvironment
 from simulator.marks import Marks
@@ -14,9 +14,7 @@ from simulator.process import Process
 from waypost._consensus.core.contract import Index, Nid, Ns, SnapshotMeta
 from waypost._server.catalog.snapshot_format import load
 from waypost._server.catalog.state import Catalog
-
-if TYPE_CHECKING:
-    from simulator.machine import Machine
+lazy from simulator.machine import Machine
 
 LOADING_MAX: Final[Ns] = 600 * MS
 """Maximum time to load a snapshot. It spans several elections, so leaders can change meanwhile."""

@@ -1,7 +1,6 @@
 """Handle client requests on a simulated node."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -12,9 +11,7 @@ from waypost._consensus.core.contract import Index
 from waypost._protocol.native.commands import Origin, Outcome, Refused
 from waypost._server.catalog.state import Catalog
 from waypost.errors import TimedOut, WaypostError
-
-if TYPE_CHECKING:
-    from simulator.process import Process
+lazy from simulator.process import Process
 
 
 class WaitingRead(msgspec.Struct, frozen=True, gc=False):

@@ -24,7 +24,7 @@ TIMEOUT_S = 120
 
 def check_package() -> None:
     assert Path(waypost.__file__).is_relative_to(sys.prefix), waypost.__file__
-    for name in ("py.typed", "__init__.pyi", "_compat/xds/vendor/envoy.binpb"):
+    for name in ("py.typed", "_compat/xds/vendor/envoy.binpb"):
         assert (files("waypost") / name).is_file(), name
     printed = subprocess.check_output([COMMAND, "--version"], text=True).strip()
     print(printed)

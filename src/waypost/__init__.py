@@ -14,9 +14,6 @@ Use ``connect`` with ``async with``, or with a plain ``with`` in blocking code::
 
 ``ServiceRegistry``, ``ServiceProvider`` and ``ServiceConsumer`` offer a simpler, URL-based API.
 
-Names are imported on first use, which keeps ``import waypost`` fast. ``__init__.pyi`` declares them
-for type checkers.
-
 Each module of ``waypost.integrations`` has a short name, such as ``waypost.httpx``. Type checkers
 understand the short name as an attribute, but need the full name in an ``import`` statement.
 
@@ -30,107 +27,187 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 from waypost._installation import Installation as _Installation
+from waypost._installation import __version__ as __version__
+lazy from waypost._balance.explanation import Candidate, Choice
+lazy from waypost._calls.balancer import Balancer
+lazy from waypost._calls.report import AttemptReport, CallReport, explain
+lazy from waypost._calls.request import CallRequest
+lazy from waypost._client.blocking import (
+    BlockingCall,
+    BlockingRegistration,
+    BlockingRegistry,
+    BlockingService,
+    BlockingWatch,
+)
+lazy from waypost._client.connect import Connector, connect
+lazy from waypost._client.consumer.service_handle import Service, ServiceCall
+lazy from waypost._client.consumer.watch import Watch
+lazy from waypost._client.lookup import ResolveResult
+lazy from waypost._client.provider.check import Check, CheckDefinition
+lazy from waypost._client.provider.desired_state import RegistrationState
+lazy from waypost._client.provider.registration import PendingRegistration, Registration
+lazy from waypost._client.registry import Registry, ServiceList
+lazy from waypost._client.settings import extras as _extras
+lazy from waypost._protocol.access.credentials import AuthMode
+lazy from waypost._protocol.calls.call_settings import PolicyName
+lazy from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
+lazy from waypost._protocol.native.commands import OverrideField
+lazy from waypost._protocol.native.provider_wire import Checked, Drained
+lazy from waypost._protocol.native.wire import Consistency, NodeStatus, ServiceSummary, SiteStatus
+lazy from waypost._protocol.overrides import HostDrain, InstanceOverride, OverrideList
+lazy from waypost._protocol.problems import NodeProblem, Severity
+lazy from waypost._protocol.reports.traffic import TrafficSource
+lazy from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
+lazy from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus, VersionFigures
+lazy from waypost._protocol.routing.rules import (
+    Rollout,
+    RolloutLabel,
+    RolloutState,
+    Split,
+    SplitList,
+)
+lazy from waypost._protocol.versions import Build
+lazy from waypost.errors import (
+    CorruptData,
+    Denied,
+    Invalid,
+    NoInstance,
+    Overloaded,
+    ProtocolViolation,
+    ReadOnly,
+    Rejected,
+    Superseded,
+    TimedOut,
+    TokenExpired,
+    TooOld,
+    TooStale,
+    Unauthenticated,
+    Unavailable,
+    UnknownCheck,
+    UnknownInstance,
+    UnknownLockSession,
+    UnknownNode,
+    UnknownRollout,
+    UnknownService,
+    UnknownSession,
+    WaypostError,
+)
+lazy from waypost.integrations._instrument import instrument
+lazy from waypost.model import (
+    Cause,
+    Change,
+    ChangeKind,
+    Health,
+    HealthFilter,
+    Instance,
+    LoadReport,
+    Record,
+    Role,
+    Silence,
+    SilenceSource,
+    Source,
+    WatchEvent,
+)
+lazy from waypost.simple import RequestOptions, ServiceConsumer, ServiceProvider, ServiceRegistry
 
-__version__ = "1.1.0"
+__all__ = [
+    "AttemptReport",
+    "AuthMode",
+    "Balancer",
+    "BlockingCall",
+    "BlockingRegistration",
+    "BlockingRegistry",
+    "BlockingService",
+    "BlockingWatch",
+    "Build",
+    "CallReport",
+    "CallRequest",
+    "Candidate",
+    "Cause",
+    "Change",
+    "ChangeKind",
+    "Check",
+    "CheckDefinition",
+    "CheckKind",
+    "CheckState",
+    "CheckStatus",
+    "Checked",
+    "Choice",
+    "Connector",
+    "Consistency",
+    "CorruptData",
+    "Denied",
+    "Drained",
+    "Health",
+    "HealthFilter",
+    "HostDrain",
+    "Instance",
+    "InstanceOverride",
+    "Invalid",
+    "LoadReport",
+    "NoInstance",
+    "NodeProblem",
+    "NodeStatus",
+    "Overloaded",
+    "OverrideField",
+    "OverrideList",
+    "PendingRegistration",
+    "PolicyName",
+    "ProtocolViolation",
+    "ReadOnly",
+    "Record",
+    "Registration",
+    "RegistrationState",
+    "Registry",
+    "Rejected",
+    "RequestOptions",
+    "ResolveResult",
+    "Role",
+    "Rollout",
+    "RolloutFailureAction",
+    "RolloutLabel",
+    "RolloutList",
+    "RolloutPlan",
+    "RolloutState",
+    "RolloutStatus",
+    "Service",
+    "ServiceCall",
+    "ServiceConsumer",
+    "ServiceList",
+    "ServiceProvider",
+    "ServiceRegistry",
+    "ServiceSummary",
+    "Severity",
+    "Silence",
+    "SilenceSource",
+    "SiteStatus",
+    "Source",
+    "Split",
+    "SplitList",
+    "Superseded",
+    "TimedOut",
+    "TokenExpired",
+    "TooOld",
+    "TooStale",
+    "TrafficSource",
+    "Unauthenticated",
+    "Unavailable",
+    "UnknownCheck",
+    "UnknownInstance",
+    "UnknownLockSession",
+    "UnknownNode",
+    "UnknownRollout",
+    "UnknownService",
+    "UnknownSession",
+    "VersionFigures",
+    "Watch",
+    "WatchEvent",
+    "WaypostError",
+    "connect",
+    "explain",
+    "instrument",
+]
 
-# The module that defines each public name.
-_HOMES = {
-    "BlockingCall": "waypost._client.blocking",
-    "BlockingRegistration": "waypost._client.blocking",
-    "BlockingRegistry": "waypost._client.blocking",
-    "BlockingService": "waypost._client.blocking",
-    "BlockingWatch": "waypost._client.blocking",
-    "Check": "waypost._client.provider.check",
-    "CheckDefinition": "waypost._client.provider.check",
-    "Connector": "waypost._client.connect",
-    "connect": "waypost._client.connect",
-    "RegistrationState": "waypost._client.provider.desired_state",
-    "Watch": "waypost._client.consumer.watch",
-    "PendingRegistration": "waypost._client.provider.registration",
-    "Registration": "waypost._client.provider.registration",
-    "Registry": "waypost._client.registry",
-    "ResolveResult": "waypost._client.lookup",
-    "ServiceList": "waypost._client.registry",
-    "Service": "waypost._client.consumer.service_handle",
-    "ServiceCall": "waypost._client.consumer.service_handle",
-    "CheckKind": "waypost._protocol.health_checks",
-    "CheckState": "waypost._protocol.health_checks",
-    "CheckStatus": "waypost._protocol.health_checks",
-    "AuthMode": "waypost._protocol.access.credentials",
-    "OverrideField": "waypost._protocol.native.commands",
-    "HostDrain": "waypost._protocol.overrides",
-    "InstanceOverride": "waypost._protocol.overrides",
-    "OverrideList": "waypost._protocol.overrides",
-    "Rollout": "waypost._protocol.routing.rules",
-    "RolloutFailureAction": "waypost._protocol.routing.rollout_plan",
-    "RolloutList": "waypost._protocol.routing.rollouts",
-    "RolloutPlan": "waypost._protocol.routing.rollout_plan",
-    "RolloutStatus": "waypost._protocol.routing.rollouts",
-    "VersionFigures": "waypost._protocol.routing.rollouts",
-    "TrafficSource": "waypost._protocol.reports.traffic",
-    "RolloutLabel": "waypost._protocol.routing.rules",
-    "RolloutState": "waypost._protocol.routing.rules",
-    "Split": "waypost._protocol.routing.rules",
-    "SplitList": "waypost._protocol.routing.rules",
-    "Checked": "waypost._protocol.native.provider_wire",
-    "Consistency": "waypost._protocol.native.wire",
-    "Drained": "waypost._protocol.native.provider_wire",
-    "NodeStatus": "waypost._protocol.native.wire",
-    "ServiceSummary": "waypost._protocol.native.wire",
-    "NodeProblem": "waypost._protocol.problems",
-    "Severity": "waypost._protocol.problems",
-    "SiteStatus": "waypost._protocol.native.wire",
-    "Build": "waypost._protocol.versions",
-    "Candidate": "waypost._balance.explanation",
-    "Choice": "waypost._balance.explanation",
-    "PolicyName": "waypost._protocol.calls.call_settings",
-    "CorruptData": "waypost.errors",
-    "Denied": "waypost.errors",
-    "Invalid": "waypost.errors",
-    "NoInstance": "waypost.errors",
-    "Overloaded": "waypost.errors",
-    "ProtocolViolation": "waypost.errors",
-    "ReadOnly": "waypost.errors",
-    "Rejected": "waypost.errors",
-    "Superseded": "waypost.errors",
-    "TimedOut": "waypost.errors",
-    "TokenExpired": "waypost.errors",
-    "TooOld": "waypost.errors",
-    "TooStale": "waypost.errors",
-    "Unauthenticated": "waypost.errors",
-    "Unavailable": "waypost.errors",
-    "UnknownCheck": "waypost.errors",
-    "UnknownInstance": "waypost.errors",
-    "UnknownLockSession": "waypost.errors",
-    "UnknownNode": "waypost.errors",
-    "UnknownRollout": "waypost.errors",
-    "UnknownService": "waypost.errors",
-    "UnknownSession": "waypost.errors",
-    "WaypostError": "waypost.errors",
-    "Balancer": "waypost._calls.balancer",
-    "AttemptReport": "waypost._calls.report",
-    "CallRequest": "waypost._calls.request",
-    "CallReport": "waypost._calls.report",
-    "explain": "waypost._calls.report",
-    "instrument": "waypost.integrations._instrument",
-    "Cause": "waypost.model",
-    "Change": "waypost.model",
-    "ChangeKind": "waypost.model",
-    "Health": "waypost.model",
-    "HealthFilter": "waypost.model",
-    "Instance": "waypost.model",
-    "LoadReport": "waypost.model",
-    "Record": "waypost.model",
-    "Role": "waypost.model",
-    "Silence": "waypost.model",
-    "SilenceSource": "waypost.model",
-    "Source": "waypost.model",
-    "WatchEvent": "waypost.model",
-    "RequestOptions": "waypost.simple",
-    "ServiceConsumer": "waypost.simple",
-    "ServiceProvider": "waypost.simple",
-    "ServiceRegistry": "waypost.simple",
-}
 # These are left out of __all__, or "from waypost import *" would require all of their libraries.
 _INTEGRATIONS = (
     "aiohttp",
@@ -145,9 +222,6 @@ _INTEGRATIONS = (
     "urllib3",
     "wsgi",
 )
-
-# Type checkers read the literal list in __init__.pyi.
-__all__ = list(_HOMES)  # pyright: ignore[reportUnsupportedDunderAll]
 
 
 class _ImportHook:
@@ -171,7 +245,7 @@ class _ImportHook:
 
         if rest.partition(".")[0] not in _INTEGRATIONS:
             return None
-        return ModuleSpec(name, self)  # pyright: ignore[reportArgumentType]
+        return ModuleSpec(name, self)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         return None
@@ -185,29 +259,34 @@ class _ImportHook:
                 getattr(module, public)
             sys.modules[placeholder.__name__] = module
         except ModuleNotFoundError as error:
-            from waypost._client.settings.extras import missing_integration, not_bundled
-
             missing = error.name or ""
             if missing.startswith("waypost."):
                 if getattr(sys, "frozen", False):
-                    raise ModuleNotFoundError(not_bundled(missing), name=missing) from error
+                    raise ModuleNotFoundError(_extras.not_bundled(missing), name=missing) from error
                 raise
-            raise missing_integration(name, error) from error
+            raise _extras.missing_integration(name, error) from error
 
 
 # The finder must come first, or Python would load a second copy of waypost.grpc.aio.
 sys.meta_path.insert(0, _ImportHook())
 
+TYPE_CHECKING = False  # Importing typing would slow the start of every program.
+if TYPE_CHECKING:
+    from waypost.integrations import aiohttp as aiohttp
+    from waypost.integrations import asgi as asgi
+    from waypost.integrations import celery as celery
+    from waypost.integrations import grpc as grpc
+    from waypost.integrations import gunicorn as gunicorn
+    from waypost.integrations import httpx as httpx
+    from waypost.integrations import httpx2 as httpx2
+    from waypost.integrations import otel as otel
+    from waypost.integrations import requests as requests
+    from waypost.integrations import urllib3 as urllib3
+    from waypost.integrations import wsgi as wsgi
+else:
 
-def __getattr__(name: str) -> object:
-    if name in _INTEGRATIONS:
+    def __getattr__(name: str) -> object:
+        """Import an integration through ``_ImportHook``, whose error names a missing library."""
+        if name not in _INTEGRATIONS:
+            raise AttributeError(f"module 'waypost' has no attribute {name!r}")
         return import_module(f"waypost.{name}")
-    if name not in _HOMES:
-        raise AttributeError(f"module 'waypost' has no attribute {name!r}")
-    value: object = getattr(import_module(_HOMES[name]), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *_HOMES})

@@ -19,6 +19,7 @@ import sys
 from collections.abc import MutableMapping
 from contextlib import suppress
 from typing import Any, Final
+lazy import fcntl
 
 from waypost._user_files import read_user_file
 
@@ -49,8 +50,6 @@ A process that gives up root, as gunicorn's workers do, may be unable to read th
 def in_private_file(text: str) -> str:
     """Return "@PATH" for a new private file, or the text itself if the system has no such files."""
     if sys.platform == "linux":
-        import fcntl
-
         with suppress(OSError):
             pid = os.readlink("/proc/self")  # Unlike getpid(), this suits /proc's PID namespace.
             name = f"{_PRIVATE_PREFIX}{pid}-{os.urandom(8).hex()}"

@@ -13,14 +13,15 @@ it, so at first it imports only modules that Python has already loaded.
 import os
 import sys
 from time import time
+lazy import logging
+lazy from traceback import walk_stack
+
+__version__ = "1.1.0"
 
 _STARTING_S = 1.0
 """How long imports go unchecked, so that a program's start costs no additional system calls."""
 _COARSE_S = 2.0
 """How far a file system may round a modification time up."""
-
-refused_modules: set[str] = set()
-"""The modules that this process has needed, but could not import without mixing two builds."""
 
 
 class RestartNeededError(ImportError):
@@ -62,7 +63,6 @@ class Installation:
             _log(message)
 
         if not _is_application_loading():
-            refused_modules.add(module)
             raise RestartNeededError(message, name=module)
 
     def _has_changed(self, module: str) -> bool:
@@ -115,8 +115,6 @@ class Installation:
 
 def _is_application_loading() -> bool:
     """Return True if this thread is importing a module of another package."""
-    from traceback import walk_stack
-
     for frame, _ in walk_stack(None):
         if frame.f_code.co_name == "<module>":
             package = frame.f_globals.get("__name__", "").partition(".")[0]
@@ -132,6 +130,4 @@ def _log(message: str) -> None:
     if logger:
         logger.error(message)
     else:
-        import logging
-
         logging.getLogger("waypost.client").error(message)

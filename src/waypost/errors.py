@@ -36,6 +36,7 @@ Internal bugs are caught by ``assert`` statements, which stay enabled in product
 import re
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final
+lazy from difflib import get_close_matches
 
 __all__ = [
     "CorruptData",
@@ -428,8 +429,6 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
     The sentence starts with a space, so that it can be appended to another sentence.
     """
-    from difflib import get_close_matches
-
     by_lower = {candidate.lower(): candidate for candidate in known}
     matches = get_close_matches(word[:80].lower(), by_lower, n=1)
     return f" Did you mean {by_lower[matches[0]]!r}?" if matches else ""

@@ -1,6 +1,5 @@
 """``import waypost`` is fast, and exports the documented names."""
 
-import ast
 import inspect
 import re
 import subprocess
@@ -43,21 +42,6 @@ def test_client_imports_no_server_module(name: str) -> None:
     """
 
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n[]\n"
-
-
-def test_stub_declares_exactly_the_run_time_names() -> None:
-    stub = ast.parse(Path(waypost.__file__).with_suffix(".pyi").read_text())
-    imported = {
-        (alias.name, node.module)
-        for node in stub.body
-        if isinstance(node, ast.ImportFrom)
-        for alias in node.names
-    }
-    (exported,) = (node.value for node in stub.body if isinstance(node, ast.Assign))
-
-    integrations = {(name, "waypost.integrations") for name in waypost._INTEGRATIONS}
-    assert imported == set(waypost._HOMES.items()) | integrations
-    assert sorted(ast.literal_eval(exported)) == sorted(waypost.__all__)
 
 
 def test_public_api_matches_the_pinned_list() -> None:

@@ -18,7 +18,6 @@ from contextlib import ExitStack
 from datetime import datetime, tzinfo
 from queue import SimpleQueue
 from selectors import EVENT_READ
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 import greenlet
@@ -42,7 +41,6 @@ from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.data_directory import WatchedDisk
 from waypost._server.engine import member_runner
 from waypost._server.engine.disk_thread import _TIMEOUT_S, DiskThread
-from waypost._server.runtime import imports
 
 if TYPE_CHECKING:
     from tests.virtual.world import Process
@@ -93,9 +91,6 @@ def apply(undo: ExitStack, seed: int) -> None:
     replace(asyncio, "run", lambda process, main: _ClientLoop(process).wait(main))
     replace(member_runner, "DiskThread", _Disk)
     replace(WatchedDisk, "watch", lambda *_: None)
-    # Whether a node has to wait for an import must not depend on the earlier tests.
-    patch.setattr(imports, "_has_ended", {})
-    patch.setattr(imports, "sys", SimpleNamespace(modules=()))
 
     for name in {"fsync", "fdatasync"} & vars(os).keys():
         replace(os, name, lambda *_: None)

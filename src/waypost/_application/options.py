@@ -8,7 +8,7 @@ all follow from that declaration. ``validate_options`` judges the values, wherev
 
 import re
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from waypost._application import value_types as types
 from waypost._client.settings.variables import (
@@ -23,9 +23,7 @@ from waypost._protocol.instance_address import PLACEHOLDER_PORT, refuse_mtls_key
 from waypost.errors import Invalid
 from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, library_of
 from waypost.model import Instance, validate_instance, validate_ttl
-
-if TYPE_CHECKING:
-    from waypost._client.provider.check import Check
+lazy from waypost._client.provider.check import Check, ProgramCheck, complete_checks
 
 OptionValues = Mapping[str, Any]
 """The parsed values of the options that are set, by key. A repeated option has a tuple."""
@@ -490,16 +488,12 @@ def validate_settings(settings: InstanceSettings) -> None:
 
     # The results of the remaining calls are not needed. They raise ``Invalid`` for a bad value.
     if checks := settings.get("checks"):
-        from waypost._client.provider.check import complete_checks
-
         complete_checks(checks, Instance("", "", "127.0.0.1", instance.port))
 
     settings.ready_port()
 
 
 def _check_of(text: str, values: OptionValues) -> Check:
-    from waypost._client.provider.check import ProgramCheck
-
     kind, equals, target = text.partition("=")
     if kind not in ("http", "tcp", "grpc") or (equals and not target):
         raise Invalid(

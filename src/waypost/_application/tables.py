@@ -7,7 +7,7 @@ Most structs are ordinary classes. Those of programs (``RunTable``, ``WorkerTabl
 that applies to their kind of program. The lists of options below select those keys.
 """
 
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeAlias, cast
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, cast
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
@@ -400,9 +400,9 @@ def _program_table(
 
 # A type checker cannot follow structs that are created at run time, so it sees only their base.
 if TYPE_CHECKING:
-    RunTable: TypeAlias = _ProgramTable
-    WorkerTable: TypeAlias = _ProgramTable
-    JobTable: TypeAlias = _ProgramTable
+    RunTable = _ProgramTable
+    WorkerTable = _ProgramTable
+    JobTable = _ProgramTable
 else:
     RunTable = _program_table(
         "RunTable",

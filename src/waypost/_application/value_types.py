@@ -3,15 +3,14 @@
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+lazy import ssl
 
 from waypost._os.renewable import Renewable
 from waypost._protocol.durations import parse_duration
 from waypost.errors import none_of
 from waypost.model import is_malformed_ipv4
-
-if TYPE_CHECKING:
-    import ssl
+lazy from waypost._net.tls import clean_copy
 
 _PORT_MAX: Final = 65_535
 _TRUE_WORDS: Final = "true", "t", "yes", "y", "on", "1"
@@ -93,10 +92,6 @@ def _parse_certificates(path: str) -> Callable[[], ssl.SSLContext]:
 
 
 def _load_certificates(path: str) -> ssl.SSLContext:
-    import ssl
-
-    from waypost._net.tls import clean_copy
-
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The CA may be an intermediate one.
 

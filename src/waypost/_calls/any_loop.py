@@ -6,6 +6,9 @@ AnyIO is imported only outside asyncio. The client libraries that support Trio d
 import asyncio
 from collections.abc import Callable
 
+lazy import anyio
+lazy import anyio.to_thread
+
 
 def asyncio_loop() -> asyncio.AbstractEventLoop | None:
     """Return the running asyncio event loop, or None on Trio."""
@@ -18,14 +21,10 @@ def asyncio_loop() -> asyncio.AbstractEventLoop | None:
 async def sleep(seconds: float) -> None:
     if asyncio_loop() is not None:
         return await asyncio.sleep(seconds)
-    import anyio
-
     return await anyio.sleep(seconds)
 
 
 async def to_thread[T](function: Callable[[], T]) -> T:
     if asyncio_loop() is not None:
         return await asyncio.to_thread(function)
-    import anyio.to_thread
-
     return await anyio.to_thread.run_sync(function)

@@ -1,7 +1,6 @@
 """The public ``Balancer``, which validates a caller's own settings and passes them to a router."""
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_keyed, validate_policy
@@ -15,10 +14,8 @@ from waypost._protocol.calls.call_settings import (
     validate_server_name,
 )
 from waypost.errors import Invalid
-
-if TYPE_CHECKING:
-    from waypost._client.blocking import BlockingRegistry
-    from waypost._client.registry import Registry
+lazy from waypost._client.blocking import BlockingRegistry
+lazy from waypost._client.registry import Registry
 
 
 class Balancer:

@@ -7,7 +7,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Hashable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from msgspec.structs import replace
 
@@ -17,9 +17,7 @@ from waypost._net.tls import StandardContext
 from waypost._protocol.access.mutual_tls import HTTP1, PROXIED, has_mutual_tls, server_name_of
 from waypost._protocol.calls.destinations import Destination
 from waypost.model import Instance
-
-if TYPE_CHECKING:
-    from waypost._client.consumer.certificate import Certificate
+lazy from waypost._client.consumer.certificate import Certificate
 
 
 class MutualTls(StandardContext):

@@ -28,7 +28,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from waypost._calls import any_loop
 from waypost._calls.route import LOOKUP_LASTS_S, Route, resolves_in_dns
@@ -48,11 +48,8 @@ from waypost._protocol.calls.call_settings import (
 )
 from waypost._protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
 from waypost.errors import Unavailable
-
-if TYPE_CHECKING:
-    from waypost._client.blocking import BlockingRegistry
-    from waypost._client.registry import Registry
-
+lazy from waypost._client.blocking import BlockingRegistry, current_core
+lazy from waypost._client.registry import Registry
 
 SUFFIX: Final = ".waypost"
 LITERAL: Final = "/"
@@ -192,10 +189,6 @@ class CallRouter:
         if registry is None or isinstance(registry, str):
             address = registry or conceal(os.environ.get(ADDRESS_VARIABLE, ""))
             return _shared.client(address).get()
-
-        # This import is lazy because it loads the code for registering instances, which a program
-        # that only makes calls does not need.
-        from waypost._client.blocking import current_core
 
         return current_core(registry)
 

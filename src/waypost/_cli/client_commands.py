@@ -7,6 +7,8 @@ import functools
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any, Final, Protocol
+lazy import asyncio
+lazy import json
 
 import click
 
@@ -156,8 +158,6 @@ def namespace_notes(registry: waypost.Registry, verb: str = "shown") -> list[str
 
 def run(work: Work, what: str, server: str) -> int | None:
     """Run a command's coroutine, report any ``WaypostError``, and return the exit code."""
-    import asyncio
-
     try:
         return asyncio.run(work)
     except WaypostError as error:
@@ -182,8 +182,6 @@ def report_failure(error: WaypostError, what: str, server: str) -> int:
     """Print an error to stderr and return the matching exit code."""
     server = shown_server(server)
     if is_json_chosen():
-        import json
-
         report: dict[str, object] = {
             "code": error.code,
             "message": error.message,

@@ -10,10 +10,11 @@ not single calls.
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
+lazy from rich.text import Text
 
 import waypost
 from waypost._application.entries import calls_text
@@ -44,9 +45,6 @@ from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare, afte
 from waypost._protocol.routing.rules import Split, shares_text, state_text
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_drained, is_pickable
-
-if TYPE_CHECKING:
-    from rich.text import Text
 
 _ROWS_MAX: Final = 5
 """The number of rows in each list, so that the whole description fits on one screen."""

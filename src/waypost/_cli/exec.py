@@ -13,6 +13,8 @@ import threading
 from collections.abc import Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
+lazy import termios
+lazy import tty
 
 import click
 
@@ -206,8 +208,6 @@ def _window_size() -> WindowSize:
 def _raw_terminal(channel: Channel) -> Generator[None]:
     """Leave all keys, such as Ctrl-C, to the command's terminal, and pass on changes of size."""
     assert sys.platform != "win32"
-    import termios
-    import tty
 
     def resize(*_: object) -> None:
         in_background(channel.send, _window_size())  # A signal handler must not wait for a lock.

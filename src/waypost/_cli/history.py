@@ -2,10 +2,11 @@
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
+lazy from rich.text import Text
 
 import waypost
 from waypost._application.entries import calls_text
@@ -26,9 +27,6 @@ from waypost._protocol.native.diagnostics import (
 )
 from waypost._protocol.native.wire import Inspect
 from waypost._protocol.routing.rules import shares_text, witnesses_of
-
-if TYPE_CHECKING:
-    from rich.text import Text
 
 HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 

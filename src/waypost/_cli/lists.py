@@ -4,10 +4,11 @@ A list that belongs to another command, such as that of the splits, is in that c
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
+lazy from rich.text import Text
 
 import waypost
 from waypost._cli import output
@@ -28,9 +29,6 @@ from waypost._protocol.native.diagnostics import (
 from waypost._protocol.native.programs import ProgramHealth
 from waypost._protocol.native.search import SearchResults
 from waypost._protocol.native.wire import Inspect, ServiceSummary
-
-if TYPE_CHECKING:
-    from rich.text import Text
 
 _PROGRAM_STYLES: Final = {
     "running": "green",

@@ -12,9 +12,10 @@ import pkgutil
 import sys
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from waypost._cli import exits
 from waypost._cli.unknown_variables import warn_of_misspelled_variables
@@ -25,9 +26,8 @@ from waypost._protocol.access.credentials import without_misplaced_secret
 from waypost._protocol.exact_version import exact_version
 from waypost._user_files import UnusableFile
 from waypost.errors import WaypostError, did_you_mean, redacted
-
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
+lazy from waypost._cli.option_rules import enforce_rules
+lazy from waypost._cli.outlines import command_to_complete
 
 _FIRST_COMMANDS: Final = {
     "Use the registry": {
@@ -108,12 +108,6 @@ _MORE_COMMANDS: Final = {
     },
 }
 """The other commands, by topic. ``--help`` only names them, so that it fits on one screen."""
-_GC_YOUNG: Final = 2_000
-"""The garbage collector's threshold for the youngest generation.
-
-It is the default of Python 3.13, and speeds up imports on older versions. With a much higher value,
-a proxy or another long-running command would accumulate garbage for hours.
-"""
 _REMEDIES: Final = {
     errno.ENOENT: "Create the directory first, or use another path.",
     errno.ENOTDIR: "Part of the path is a file. Use a path inside a directory.",
@@ -179,8 +173,6 @@ class _LazyCommands(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete an option or the name of a subcommand, without importing any."""
-        from click.shell_completion import CompletionItem
-
         names = [
             CompletionItem(name, help=_summary(command))
             for name, command in declared_commands().items()
@@ -205,12 +197,8 @@ class _LazyCommands(click.Group):
         if declared.needs_server and server_problem():
             command = _unavailable_command(cmd_name)
         elif ctx.resilient_parsing:  # The shell asks for completions.
-            from waypost._cli.outlines import command_to_complete
-
             command = command_to_complete(cmd_name, partial(pkgutil.resolve_name, declared.target))
         else:
-            from waypost._cli.option_rules import enforce_rules
-
             command = pkgutil.resolve_name(declared.target)
             enforce_rules(command, cmd_name)
 
@@ -284,7 +272,6 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
             if isinstance(output, io.TextIOWrapper):
                 output.reconfigure(encoding="utf-8", errors=output.errors)
 
-    gc.set_threshold(_GC_YOUNG)
     if command is commands:
         # Importing a subcommand creates many objects and no garbage, so collections would only
         # delay it. _resume_gc() enables them again.
@@ -313,9 +300,7 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
             sys.stdout.flush()
         return code
     except click.UsageError as error:
-        # Since click 8.2, running a command group without a subcommand raises NoArgsIsHelpError.
-        # Print the help text that this error contains.
-        if isinstance(error, getattr(click.exceptions, "NoArgsIsHelpError", ())):
+        if isinstance(error, click.exceptions.NoArgsIsHelpError):  # Its text is the help.
             error.show()
             return exits.USAGE
         where = error.ctx.command_path if error.ctx else name

@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
@@ -12,17 +12,20 @@ from waypost._application.value_types import parse_pair
 from waypost._protocol.durations import parse_duration
 from waypost._protocol.timestamps import parse_time
 from waypost.errors import Invalid, Unavailable, none_of
+lazy from waypost._client.settings.namespace import chosen_namespace
+lazy from waypost._net.operator_socket import (
+    HAS_OPERATOR_SOCKET,
+    find_operator_connection_string,
+    operator_connection_string,
+)
+lazy from waypost._protocol.access.connection_string import connection_text, parse_connection_string
+lazy from waypost._server.pki.cluster_secret import read_cluster_secret
+lazy from waypost._server.pki.node_keys import secret_path
+lazy from waypost._server.pki.operator_token import operator_token
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _JSON: Final = "waypost.json"
 """The key under which click's context stores the value of ``--json``."""
-
-# Choice cannot be subscripted at run time before click 8.2, so use Choice[str] only for type
-# checking.
-if TYPE_CHECKING:
-    _Choice = click.Choice[str]
-else:
-    _Choice = click.Choice
 
 
 PORT: Final = click.IntRange(0, 65_535)
@@ -60,7 +63,7 @@ class GroupedCommand(click.Command):
                 formatter.write_dl([row for row in rows if row])
 
 
-class Word(_Choice):
+class Word(click.Choice[str]):
     """A choice parameter that suggests the closest match for an invalid value."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
@@ -146,8 +149,6 @@ def namespace_option[F: Callable[..., Any]](command: F) -> F:
 def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | None) -> str | None:
     if text is None:
         return None
-    from waypost._client.settings.namespace import chosen_namespace
-
     # '--namespace "$NS"' gives an empty text if the variable is unset. That mistake must not select
     # the services outside all namespaces.
     if text == "":
@@ -210,15 +211,7 @@ def is_given(option: str) -> bool:
 
 def _node_connection_string(data_dir: Path | None) -> str:
     """Return an admin's connection string from a local node's socket, or "" if none is found."""
-    from waypost._net.operator_socket import (
-        HAS_OPERATOR_SOCKET,
-        find_operator_connection_string,
-        operator_connection_string,
-    )
-
     if data_dir is not None and not HAS_OPERATOR_SOCKET:
-        from waypost._server.pki.node_keys import secret_path
-
         raise click.UsageError(
             "--data-dir connects through a Unix socket, which is not available on Windows. Use "
             f"--server instead, with --secret-file {secret_path(data_dir)} for a secured registry."
@@ -241,10 +234,6 @@ def _node_connection_string(data_dir: Path | None) -> str:
 
 def with_secret(server: str, secret_file: str) -> str:
     """Return a connection string for the addresses in ``server``, with an operator token."""
-    from waypost._protocol.access.connection_string import connection_text, parse_connection_string
-    from waypost._server.pki.cluster_secret import read_cluster_secret
-    from waypost._server.pki.operator_token import operator_token
-
     secret = read_cluster_secret(secret_file)
     token = operator_token(secret.operator_key)
     registry = parse_connection_string(server)

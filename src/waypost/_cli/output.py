@@ -8,10 +8,12 @@ import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
+lazy from rich.filesize import decimal
+lazy from rich.text import Text
 
 from waypost._cli.options import is_json_chosen
 from waypost._net.host_port import join_host_port
@@ -22,11 +24,8 @@ from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_v
 from waypost._protocol.native.diagnostics import ServiceState
 from waypost._protocol.problems import NodeProblem
 from waypost.model import AS_OF_KEY, SITE_KEY, Health, InstanceKey, Record, Role
-
-if TYPE_CHECKING:
-    from rich.text import Text
-
-    from waypost._protocol.native.diagnostics import FailingRoute
+lazy from waypost._cli.tables import note_lines, painted, table_lines
+lazy from waypost._protocol.native.diagnostics import FailingRoute
 
 _STYLES: Final[dict[Health | CheckStatus, str]] = {
     "starting": "cyan",
@@ -137,8 +136,6 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[str | Text]], *
     Values are never truncated. If the terminal is too narrow for a table, each row is printed as a
     block of heading and value pairs.
     """
-    from waypost._cli.tables import note_lines, table_lines
-
     lines = chain(table_lines(headings, rows), *map(note_lines, notes))
     while batch := list(islice(lines, _LINES_PER_WRITE)):
         _write("\n".join(batch))
@@ -146,8 +143,6 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[str | Text]], *
 
 def print_line(*cells: str | Text) -> None:
     """Print the non-empty cells on one line."""
-    from waypost._cli.tables import painted
-
     _write("  ".join(painted(cell) for cell in cells if cell))
 
 
@@ -168,8 +163,6 @@ def print_warning(unready_reason: str) -> None:
 
 def styled(text: str, style: str) -> Text:
     """Return a styled ``rich.text.Text`` object, with control characters escaped."""
-    from rich.text import Text
-
     return Text(visible(text), style)
 
 
@@ -293,6 +286,4 @@ def _instance_row(record: Record, roles: Mapping[InstanceKey, Role]) -> list[str
 
 def size_text(count: int) -> str:
     """Format a byte count with a suitable unit, such as kB or MB."""
-    from rich.filesize import decimal
-
     return decimal(count)

@@ -3,7 +3,8 @@
 import os
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
 
 import click
 
@@ -22,9 +23,15 @@ from waypost._client.settings.variables import (
 )
 from waypost._os.terminal import warn
 from waypost._proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
-
-if TYPE_CHECKING:
-    from waypost._proxy.server import Proxy
+lazy from waypost._calls import access_log
+lazy from waypost._calls.balancer import Balancer
+lazy from waypost._calls.router import close_shared_clients
+lazy from waypost._cli.output import print_event
+lazy from waypost._cli.stderr_log import log_events, log_warnings
+lazy from waypost._client.settings.options import connect_options
+lazy from waypost._os import signals
+lazy from waypost._os.systemd import notify_systemd
+lazy from waypost._proxy.server import Proxy
 
 
 @click.command()
@@ -57,13 +64,6 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
 
     To start a program together with its proxy, use 'waypost run --upstream'.
     """
-    import asyncio
-
-    from waypost._cli.output import print_event
-    from waypost._cli.stderr_log import log_events, log_warnings
-    from waypost._client.settings.options import connect_options
-    from waypost._os import signals
-    from waypost._os.systemd import notify_systemd
 
     async def wait_for_stop(server: Proxy, listeners: Sequence[Upstream]) -> None:
         signals.on_signals({*signals.STOP, *signals.HANGUP}, lambda _: server.stop())
@@ -111,11 +111,6 @@ def serving(
     upstreams: Sequence[Upstream], name: str, options: Mapping[str, Any]
 ) -> Generator[Proxy]:
     """Run the proxy with the options of the current command, as the caller ``name``."""
-    from waypost._calls import access_log
-    from waypost._calls.balancer import Balancer
-    from waypost._calls.router import close_shared_clients
-    from waypost._proxy.server import Proxy
-
     # The proxy's client reads these variables, like that of a Python program.
     os.environ["WAYPOST_SERVICE"] = name
     if options["namespace"] is not None:

@@ -2,7 +2,6 @@
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,9 +9,7 @@ from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.output import echo
 from waypost._client.settings.extras import require_server
-
-if TYPE_CHECKING:
-    from waypost._server.cluster.disaster_recovery import Recovery, Survivor
+lazy from waypost._server.cluster.disaster_recovery import Recovery, Survivor, force, plan
 
 
 @click.command(short_help="Recover a cluster that has lost quorum or is stuck.")
@@ -41,8 +38,6 @@ def recover(directories: tuple[Path, ...], accept_data_loss: bool) -> int:
     Exit codes: 0 recovered, 5 not confirmed (nothing was changed).
     """
     require_server()
-    from waypost._server.cluster.disaster_recovery import force, plan
-
     recovery = plan(directories)
     is_for_people = output.is_for_people()
     if is_for_people:

@@ -4,11 +4,15 @@ import asyncio
 import math
 import time
 from contextlib import aclosing, suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
 from msgspec.structs import replace
+lazy from rich.console import Console, Group, RenderableType
+lazy from rich.live import Live
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 import waypost
 from waypost._cli import exits, output
@@ -30,11 +34,6 @@ from waypost._protocol.routing.rollouts import (
 from waypost._protocol.routing.rules import state_text
 from waypost.errors import Denied, Invalid, Overloaded
 from waypost.model._names import command_argument
-
-if TYPE_CHECKING:
-    from rich.console import RenderableType
-    from rich.live import Live
-    from rich.text import Text
 
 _PLAN: Final = RolloutPlan()
 """The default plan, which provides the defaults of the options."""
@@ -236,8 +235,6 @@ class _Display:
     def update(self, current: RolloutStatus) -> None:
         self._warn_of(current)
         if output.is_for_people():
-            from rich.live import Live
-
             if self._live is None:
                 self._live = Live(auto_refresh=False, transient=True)
                 self._live.start()
@@ -257,8 +254,6 @@ class _Display:
     def finish(self, current: RolloutStatus) -> None:
         self.clear()
         if output.is_for_people():
-            from rich.console import Console
-
             Console().print(_render(current))
         else:
             output.print_json(current)
@@ -358,10 +353,6 @@ def _row(current: RolloutStatus) -> list[str | Text]:
 
 def _render(current: RolloutStatus) -> RenderableType:
     """Lay out a status for a terminal: title, progress, figures of the versions, and reason."""
-    from rich.console import Group
-    from rich.table import Table
-    from rich.text import Text
-
     color = _color_of(current)
     title = styled(f"Rollout of {current.service} {current.version}: ", "bold")
 

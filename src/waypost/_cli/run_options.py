@@ -1,9 +1,10 @@
 """Turns the declared options of a program into the flags of ``run``, ``register`` and ``proxy``."""
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
+lazy from click.shell_completion import CompletionItem
 
 from waypost._application import value_types
 from waypost._application.options import (
@@ -17,13 +18,6 @@ from waypost._application.options import (
 from waypost._cli.options import is_given, with_options
 from waypost.errors import Invalid
 
-if TYPE_CHECKING:
-    from click.shell_completion import CompletionItem
-
-    _ParamType = click.ParamType[Any]
-else:  # Older versions of click cannot subscript the class.
-    _ParamType = click.ParamType
-
 HELP_GROUPS: Final = {
     title: " ".join(option.flag for option in options) for title, options in GROUPS.items()
 }
@@ -32,7 +26,7 @@ HELP_GROUPS: Final = {
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
-class _ClickType(_ParamType):
+class _ClickType(click.ParamType[Any]):
     """Lets click parse and complete the values of an option."""
 
     def __init__(self, value_type: value_types.ValueType) -> None:
@@ -51,8 +45,6 @@ class _ClickType(_ParamType):
         param: click.Parameter,  # noqa: ARG002
         incomplete: str,
     ) -> list[CompletionItem]:
-        from click.shell_completion import CompletionItem
-
         words = self._type.choices
         return [
             CompletionItem(word) for word in words if word.lower().startswith(incomplete.lower())

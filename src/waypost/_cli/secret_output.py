@@ -15,6 +15,7 @@ import msgspec
 from waypost._cli.options import is_json_chosen
 from waypost._cli.output import echo
 from waypost._os.terminal import warn
+lazy from waypost._server.pki.private_files import replace_private
 
 
 def output_option[F: Callable[..., Any]](command: F) -> F:
@@ -56,8 +57,6 @@ def deliver(line: str, file: Path | None, as_json: object = None) -> None:
         line = msgspec.json.encode(as_json).decode()
 
     if file is not None:
-        from waypost._server.pki.private_files import replace_private
-
         replace_private(file, f"{line}\n".encode())
         return
 

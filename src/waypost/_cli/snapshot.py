@@ -5,7 +5,6 @@ import contextlib
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -17,16 +16,20 @@ from waypost._client.admin import read_backup
 from waypost._os.files import sync_file, sync_to_disk
 from waypost._os.terminal import sentence, warn
 from waypost.errors import CorruptData, WaypostError
-
-if TYPE_CHECKING:
-    from waypost._protocol.native.applications import ApplicationRecord
-    from waypost._protocol.native.wire import Consistency
-    from waypost._server.cluster.inspection import (
-        Contents,
-        DirectoryContents,
-        EpochReport,
-        SnapshotFile,
-    )
+lazy from waypost._deploy.planning.record import restored_records
+lazy from waypost._deploy.state import stored_copies
+lazy from waypost._protocol.native.applications import ApplicationRecord
+lazy from waypost._protocol.native.wire import Consistency
+lazy from waypost._server.cluster.inspection import (
+    Contents,
+    DirectoryContents,
+    EpochReport,
+    SnapshotFile,
+    inspect_directory,
+    inspect_snapshot,
+)
+lazy from waypost._server.cluster.restore import restore as restore_into
+lazy from waypost._server.pki.cluster_secret import read_cluster_secret
 
 
 @click.group()
@@ -50,8 +53,6 @@ def save(file: Path, server: str, stale: bool) -> int:
     serving requests during the backup. FILE is created only after the snapshot has been verified,
     and is readable only by you.
     """
-    from waypost._server.cluster.inspection import inspect_snapshot
-
     if file.exists() and not file.is_file():
         raise click.UsageError(
             f"{file} is not a regular file. Save the snapshot to a regular file, then copy it."
@@ -109,8 +110,6 @@ def inspect(path: Path) -> int:
     \b
     Exit codes: 0 success, 65 corrupt data.
     """
-    from waypost._server.cluster.inspection import inspect_directory, inspect_snapshot
-
     if path.is_dir():
         directory = inspect_directory(path).directory
         if output.is_for_people():
@@ -167,10 +166,6 @@ def restore(
     serve', then add more nodes. If this machine took part in deploys after the snapshot, the
     records of those applications are brought up to date.
     """
-    from waypost._deploy.planning.record import restored_records
-    from waypost._server.cluster.restore import restore as restore_into
-    from waypost._server.pki.cluster_secret import read_cluster_secret
-
     secret = read_cluster_secret(secret_file).text if secret_file else ""
     newer_records = partial(restored_records, _copies_of_records())
     restored = restore_into(
@@ -220,8 +215,6 @@ def restore(
 
 def _copies_of_records() -> list[ApplicationRecord]:
     """Return the records that deploys have left on this machine. A restore works without them."""
-    from waypost._deploy.state import stored_copies
-
     try:
         return stored_copies(Path("/"))
     except (OSError, ValueError) as error:

@@ -19,6 +19,7 @@ from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
 from waypost._os.log_limit import LogLimit
 from waypost._os.terminal import is_writable, visible
 from waypost.errors import redacted
+lazy from waypost._calls import access_log
 
 _STDERR: Final = 2
 _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
@@ -119,8 +120,6 @@ def log_warnings(reworded: Callable[[str], str] = str) -> None:
 
     has_access_log = bool(os.environ.get(ACCESS_LOG_VARIABLE))
     if has_access_log:
-        from waypost._calls import access_log
-
         access_log.read_variable()  # 'waypost up' imports the module before it forks a replica.
 
     # The access log can fill a pipe, which must not block the proxy's thread at its next warning.

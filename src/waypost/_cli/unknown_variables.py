@@ -3,6 +3,7 @@
 import os
 from collections.abc import Collection
 from typing import Final
+lazy from difflib import get_close_matches
 
 from waypost._client.settings.variables import VARIABLES
 from waypost._os.terminal import warn
@@ -30,8 +31,6 @@ def warn_of_misspelled_variables() -> None:
     """
     known = [variable.removeprefix(_PREFIX) for variable in VARIABLES]
     for name in _unknown(_PREFIX, VARIABLES):
-        from difflib import get_close_matches
-
         if get_close_matches(name.removeprefix(_PREFIX), known, cutoff=_SIMILARITY_MIN):
             _warn(name, VARIABLES)
 

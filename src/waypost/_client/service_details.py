@@ -5,8 +5,7 @@ from typing import Final
 
 import msgspec
 
-import waypost
-from waypost._client.registry import core_of
+from waypost._client.registry import Registry, core_of
 from waypost._protocol.native.commands import Deregister
 from waypost._protocol.native.diagnostics import ServiceDetails
 from waypost._protocol.native.wire import Inspect
@@ -16,14 +15,14 @@ _NO_INCARNATION: Final = 2**53 - 1
 """An incarnation that no instance has, so that forgetting a crash cannot remove a new instance."""
 
 
-async def details_of(registry: waypost.Registry, name: str) -> ServiceDetails:
+async def details_of(registry: Registry, name: str) -> ServiceDetails:
     """Return a service's state, including the effect of this client's earlier writes."""
     core = core_of(registry)
     body = await core.inspect(Inspect("service", name, min_revision=core.channel.seen))
     return msgspec.json.decode(body, type=ServiceDetails)
 
 
-async def forget_crash(registry: waypost.Registry, name: str, crashed_id: str) -> None:
+async def forget_crash(registry: Registry, name: str, crashed_id: str) -> None:
     """End the error that a service has because its last instance has crashed."""
     # The registry forgets the crash, although it refuses to remove the unknown instance.
     with suppress(UnknownService, UnknownInstance):

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import cache
 from http import HTTPStatus
 from typing import Any, cast
+lazy from asyncio import CancelledError
 
 from waypost._lifecycle.hook import Hook
 from waypost._lifecycle.load_meter import (
@@ -234,8 +235,6 @@ class MeasuredAsgi(MeasuredApp):
             await self._app(scope, receive_measured, send_measured)
         except BaseException as error:
             # Some servers cancel the task when the client disconnects.
-            from asyncio import CancelledError  # A WSGI worker does not need asyncio.
-
             request.end("" if isinstance(error, CancelledError) else EXCEPTION)
             raise
 

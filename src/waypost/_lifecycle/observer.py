@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from waypost._lifecycle.channel import ChannelAddress, connect, parent_registrars
 from waypost._lifecycle.hook import Hook
@@ -26,9 +26,7 @@ from waypost._lifecycle.stop_signal import StopSignal
 from waypost._os.forks import after_fork, close_in_children
 from waypost._os.safe_logging import SafeLogger
 from waypost._os.threads import Flag, OsLock, start_thread
-
-if TYPE_CHECKING:
-    from waypost._lifecycle.election import Election
+lazy from waypost._lifecycle.election import Election
 
 log = SafeLogger("waypost.integrations")
 
@@ -123,11 +121,9 @@ class Observer:
 
         self._target.note_start()
         if self._parent is None:
-            # Import the module now. On the observer's thread, the import could coincide with a
+            # This imports the module. On the observer's thread, the import could coincide with a
             # fork, and would then never finish in the child. Only this case needs ``_join``.
-            from waypost._lifecycle.election import Election as ElectionClass
-
-            self._join = ElectionClass.join
+            self._join = Election.join
         elif not self._connect(self._parent):
             log.warning(
                 "The hook of %s cannot reach the process that registers it, so its requests are "

@@ -22,6 +22,9 @@ from waypost._os.supervision import parents, status_of
 from waypost._protocol.instance_address import EVERYWHERE
 from waypost.errors import Invalid
 
+if sys.platform != "linux":
+    lazy import psutil
+
 # The indexes of the fields that ``status_of`` returns
 _PARENT = 1
 _USER_TIME = 11
@@ -42,8 +45,6 @@ _LISTEN: Final = "0A"
 def descendants() -> list[int]:
     """Return the children of this process, their children, and so on."""
     if sys.platform != "linux":
-        import psutil
-
         return [child.pid for child in psutil.Process().children(recursive=True)]
 
     parent_of = parents()
@@ -63,8 +64,6 @@ def is_descendant(pid: int) -> bool:
 def cpu_time(pid: int) -> float:
     """Return a number that grows while a process computes, or 0 if it cannot be read."""
     if sys.platform != "linux":
-        import psutil
-
         with contextlib.suppress(psutil.Error):
             times = psutil.Process(pid).cpu_times()
             return float(times.user + times.system)
@@ -129,8 +128,6 @@ def listeners_of(pids: Iterable[int]) -> set[Listening]:
     """Return the TCP addresses on which some processes listen."""
     addresses: set[Listening] = set()
     if sys.platform != "linux":
-        import psutil
-
         for pid in pids:
             with contextlib.suppress(psutil.Error):
                 for connection in psutil.Process(pid).net_connections("tcp"):
@@ -166,8 +163,6 @@ def own_listener(port: int) -> Listening | None:
 def listening_process(port: int, proc: Path = PROC) -> int | None:
     """Return the process that listens on a port, unless it belongs to another user."""
     if sys.platform != "linux":
-        import psutil
-
         # On macOS, only root may list the sockets of all processes at once.
         for other in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
@@ -189,8 +184,6 @@ def listening_process(port: int, proc: Path = PROC) -> int | None:
 
 def command_of(pid: int, proc: Path = PROC) -> str:
     if sys.platform != "linux":
-        import psutil
-
         with contextlib.suppress(psutil.Error):
             return " ".join(psutil.Process(pid).cmdline())
 

@@ -19,6 +19,7 @@ from functools import partial
 from importlib import import_module
 from types import FrameType
 from typing import Any
+lazy import ctypes
 
 from waypost._os.safe_logging import never_raises, own_threads
 from waypost._os.threads import Flag, has_greenlets, start_thread
@@ -31,8 +32,6 @@ def before_console_event(drain: Callable[[], None]) -> None:
     has reached all of them. Any thread may call this function.
     """
     if sys.platform == "win32":
-        import ctypes
-
         seen: set[int] = set()
 
         @ctypes.WINFUNCTYPE(ctypes.c_int, ctypes.c_ulong)
@@ -208,8 +207,6 @@ def c_handler(number: int) -> int:
 
     The ``signal`` module does not know the handlers that C code, such as uWSGI's, has installed.
     """
-    import ctypes
-
     prototype = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int)
     get_handler = prototype(("PyOS_getsig", ctypes.pythonapi))
     return int(get_handler(number))
@@ -217,8 +214,6 @@ def c_handler(number: int) -> int:
 
 def set_c_handler(number: int, address: int) -> None:
     """Install a handler that ``c_handler`` has returned. Any thread may call this function."""
-    import ctypes
-
     prototype = ctypes.PYFUNCTYPE(ctypes.c_size_t, ctypes.c_int, ctypes.c_size_t)
     set_handler = prototype(("PyOS_setsig", ctypes.pythonapi))
     set_handler(number, address)

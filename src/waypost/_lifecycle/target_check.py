@@ -21,6 +21,9 @@ from waypost._lifecycle.sockets import Listening
 from waypost._protocol.calls.call_target import REJECTED_HEADER
 from waypost.errors import Invalid
 from waypost.model import namespace_of, qualified, validate_service
+lazy from waypost._client.provider.desired_state import is_registered_here
+lazy from waypost._client.provider.own_host import may_be_local
+lazy from waypost._net.host_names import is_ip_address
 
 REJECTION: Final = "The call was meant for another service. Send it to another instance."
 DISCARDED_BYTES_MAX: Final = 64 << 20
@@ -96,9 +99,6 @@ class HookedService:
         """Return True if a host leads to this server, given that the port does."""
         if host == self._host:
             return True
-        from waypost._client.provider.own_host import may_be_local
-        from waypost._net.host_names import is_ip_address
-
         if not is_ip_address(host):  # A lookup would block, so only recognize the machine's names.
             return _first_label(host) in ("localhost", _first_label(gethostname()))
         if self.socket is not None and self.socket.host and self.socket.port == port:
@@ -168,10 +168,7 @@ def _is_misdirected(
         if any(hook.may_share_server(other, port) for other in other_hooks):
             return False
 
-    # The second exception: this process has registered that name at the port. The import is late,
-    # because few workers ever get here, and the others do not need the client.
-    from waypost._client.provider.desired_state import is_registered_here
-
+    # The second exception: this process has registered that name at the port.
     if is_registered_here(service, port):
         return False
 

@@ -10,6 +10,8 @@ import sys
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import Any, Final, cast
+lazy import fcntl
+lazy import termios
 
 from waypost._net.keepalive import SOCKET_ERRORS, Keepalive, prepare_close
 from waypost._net.tls import TCP_TRANSPORT
@@ -206,9 +208,6 @@ class Connection(asyncio.Protocol, ABC):
 
         sock = self.transport.get_extra_info("socket")
         if sock:
-            import fcntl
-            import termios
-
             with suppress(*SOCKET_ERRORS):  # The connection may have just ended.
                 queued_bytes = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
                 return int.from_bytes(queued_bytes, sys.byteorder) != 0

@@ -20,6 +20,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
+lazy import tempfile
 
 from waypost._user_files import read_user_file
 
@@ -128,8 +129,6 @@ def _temporary_file() -> Generator[Path]:
         with os.fdopen(os.memfd_create("waypost"), "wb") as file:
             yield Path(f"/proc/self/fd/{file.fileno()}")
     else:
-        import tempfile
-
         # On Windows, OpenSSL could not open a NamedTemporaryFile while it is open here.
         with tempfile.TemporaryDirectory() as folder:
             yield Path(folder, "key.pem")

@@ -7,6 +7,7 @@ parser sees the text, and it runs under ``clearing_locals``.
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import cast
+lazy from traceback import clear_frames
 
 
 class _Concealed(str):
@@ -44,8 +45,6 @@ def clearing_locals() -> Generator[None]:
     try:
         yield
     except Exception as error:
-        from traceback import clear_frames
-
         clear_frames(error.__traceback__)
         error.__context__ = None  # It has frames too, and 'from None' only hides it.
         raise

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
+lazy import ctypes
 
 from waypost._os.threads import hub_cleanups, unpatched
 
@@ -53,8 +54,6 @@ class UwsgiForkPause:
         """True during a fork by Python, which holds the GIL and needs no pause."""
 
     def install(self) -> None:
-        import ctypes
-
         os.register_at_fork(before=self._note_python_fork)
 
         c_function = ctypes.CFUNCTYPE(None)

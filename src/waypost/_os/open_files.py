@@ -2,6 +2,7 @@
 
 import sys
 from typing import Final
+lazy import resource
 
 UNKNOWN: Final = 8192
 """The open-file limit to assume on Windows, which has no ``getrlimit``.
@@ -18,8 +19,6 @@ The value is capped because a very high limit can slow down child processes.
 def files_max() -> int:
     if sys.platform == "win32":
         return UNKNOWN
-    import resource
-
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return UNLIMITED if soft == resource.RLIM_INFINITY else min(soft, UNLIMITED)
 
@@ -28,8 +27,6 @@ def raise_files_max() -> None:
     """Raise this process's open-file limit as far as the system allows."""
     if sys.platform == "win32":
         return
-    import resource
-
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return

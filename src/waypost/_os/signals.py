@@ -4,6 +4,7 @@ import signal
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import Final
+lazy import asyncio
 
 
 def _existing(*names: str) -> tuple[int, ...]:
@@ -34,8 +35,6 @@ def on_signals(numbers: Iterable[int], handle: Callable[[int], object]) -> ExitS
 
     Closing the result removes the handlers.
     """
-    import asyncio
-
     loop = asyncio.get_running_loop()
 
     def hand_over(number: int, _frame: object) -> None:

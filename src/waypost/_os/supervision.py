@@ -17,11 +17,11 @@ import os
 import select
 import sys
 import time
+lazy from collections.abc import Callable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import signal
-    from collections.abc import Callable
 else:
     import _signal as signal
 

@@ -19,14 +19,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import asyncio
 
 from waypost._os.safe_logging import own_threads, remember_main_hub, report_fault
 from waypost.errors import Invalid
-
-if TYPE_CHECKING:
-    import asyncio
-
 
 OsLock = _thread.RLock
 """A reentrant lock that gevent does not patch. Do not wait for I/O while holding it."""
@@ -209,8 +206,6 @@ def start_thread(target: Callable[[], object], name: str, *, keeps_hub: bool = F
 
 def run_in_thread(target: Callable[[], object], name: str) -> asyncio.Future[None]:
     """Run a function on a new daemon thread, and return a future of the running event loop."""
-    import asyncio  # A WSGI worker imports this module, and does not need asyncio.
-
     future = OsFuture[None]()
     future.set_running_or_notify_cancel()  # A running future cannot be canceled.
     wrapped = asyncio.wrap_future(future)

@@ -5,8 +5,9 @@ Many commits share one release number, so the number alone cannot show that two 
 
 import functools
 from pathlib import Path
+lazy import subprocess
 
-from waypost import __version__
+from waypost._installation import __version__
 
 
 @functools.cache
@@ -24,8 +25,6 @@ def exact_version() -> str:
 
 def commit_of(checkout: Path) -> str:
     """Return the abbreviated commit of a Git checkout, or "" if the directory is not one."""
-    import subprocess
-
     if not (checkout / ".git").exists():
         return ""
 

@@ -17,9 +17,6 @@ import waypost
 from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES
 
 PACKAGE: Final = Path(__file__).parents[1]
-# The type stub of the package hides these two tables.
-_HOMES: Final[dict[str, str]] = vars(waypost)["_HOMES"]
-"""The module that defines each public name of ``waypost``."""
 _INTEGRATIONS: Final[tuple[str, ...]] = vars(waypost)["_INTEGRATIONS"]
 _WITHOUT_LIBRARY: Final = {"asgi", "celery", "gunicorn", "wsgi"}
 """The integrations that import no library, so that bundling them costs almost nothing."""
@@ -58,7 +55,7 @@ def modules_for(graph: Any) -> list[str]:
         needed.append("httpx2")
     if {"ServiceRegistry", "embedded"} <= words:
         needed.append("waypost._server")
-    return [*sorted(set(_HOMES.values())), *needed]
+    return needed
 
 
 def _scan(graph: Any) -> tuple[set[str], set[str]]:

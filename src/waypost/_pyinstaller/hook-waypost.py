@@ -1,4 +1,4 @@
-"""Bundles the public names of ``waypost``, and the integrations that the program uses."""
+"""Bundles the integrations that the program uses."""
 
 from typing import Any
 

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -20,6 +20,11 @@ from waypost._net.host_port import join_host_port, split_host_port
 from waypost._net.ip import is_loopback
 from waypost._net.operator_socket import HAS_OPERATOR_SOCKET
 from waypost._protocol.problems import NodeProblem
+from waypost._server.api.http_server.hosts import (
+    addresses_of_this_machine,
+    main_address_of_this_machine,
+    names_of_this_machine,
+)
 from waypost._server.api.native.server import NativeServer
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.scheduled_backups import ScheduledBackups
@@ -50,9 +55,7 @@ from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.port import NativePort
 from waypost._server.wiring import build_features
 from waypost.errors import Invalid
-
-if TYPE_CHECKING:
-    from waypost._server.cluster.site_links import SiteLinks
+lazy from waypost._server.cluster.site_links import SiteLinks
 
 log = logging.getLogger("waypost.server")
 
@@ -203,8 +206,6 @@ class Server:
 
     async def _open_links(self) -> None:
         if self.config.sites:
-            from waypost._server.cluster.site_links import SiteLinks
-
             self._site_links = SiteLinks(self.config.sites)
             await self._site_links.open()
 
@@ -400,8 +401,6 @@ def _node_settings(config: ServerConfig, address: str) -> NodeSettings:
 
 def _public_host(listen_host: str, advertised: str) -> str:
     """Return the host at which other machines reach this machine, or "" if none is known."""
-    from waypost._server.api.http_server.hosts import main_address_of_this_machine
-
     if is_loopback(listen_host) or is_loopback(advertised):
         return ""
     # The machine's own name is only the default of --advertise, and often does not resolve.
@@ -412,11 +411,6 @@ def _public_host(listen_host: str, advertised: str) -> str:
 
 def _certificate_names(config: ServerConfig) -> set[str]:
     """Return the host names and IP addresses that the server's certificate must cover."""
-    from waypost._server.api.http_server.hosts import (
-        addresses_of_this_machine,
-        names_of_this_machine,
-    )
-
     advertised, _ = split_host_port(config.node.address)
     names = {"localhost", "127.0.0.1", "::1", config.host, advertised, *config.public_names}
     names |= names_of_this_machine()

@@ -9,7 +9,7 @@ import importlib
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -28,10 +28,14 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.port import NativePort
 from waypost.errors import Unavailable
-
-if TYPE_CHECKING:
-    from waypost._server.api.http_server.app import AnyApi
-    from waypost._server.api.http_server.server import HttpServer
+lazy from waypost._server.api.dns.server import DnsServer
+lazy from waypost._server.api.http_server.app import AnyApi, DisabledApi
+lazy from waypost._server.api.http_server.dispatcher import ApiDispatcher, Proxies
+lazy from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
+lazy from waypost._server.api.http_server.operators import OperatorServer
+lazy from waypost._server.api.http_server.server import HttpServer
+lazy from waypost._server.api.prometheus.app import PrometheusApi
+lazy from waypost._server.api.rest.app import RestApi
 
 log = logging.getLogger("waypost.server")
 
@@ -189,11 +193,6 @@ class NativeListener(Listener):
 
 class HttpListener(Listener):
     def __init__(self, context: ListenerContext, port: int) -> None:
-        from waypost._server.api.http_server.dispatcher import ApiDispatcher, Proxies
-        from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
-        from waypost._server.api.http_server.server import HttpServer
-        from waypost._server.api.rest.app import RestApi
-
         self._context = context
         config = context.config
         registry = context.registry
@@ -228,8 +227,6 @@ class HttpListener(Listener):
 
 class DnsListener(Listener):
     def __init__(self, context: ListenerContext, port: int) -> None:
-        from waypost._server.api.dns.server import DnsServer
-
         self._context = context
         config = context.config
         self.server = DnsServer(
@@ -248,8 +245,6 @@ class OperatorListener(Listener):
     """The listener for the operator's Unix socket in the data directory."""
 
     def __init__(self, context: ListenerContext, http: HttpServer | None) -> None:
-        from waypost._server.api.http_server.operators import OperatorServer
-
         self._config = context.config
         self._problems = context.node.problems
         self.server = OperatorServer(context.node, context.addresses["native"], http)
@@ -335,8 +330,6 @@ def _disabled_message(name: str, config: ServerConfig) -> str:
 
 def _mounted_apis(context: ListenerContext) -> dict[str, AnyApi]:
     """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
-    from waypost._server.api.http_server.app import DisabledApi
-
     config = context.config
     reads = context.registry.unfiltered
     apis: dict[str, AnyApi] = {}
@@ -350,7 +343,5 @@ def _mounted_apis(context: ListenerContext) -> dict[str, AnyApi]:
         message = "The Prometheus API is disabled. Start the node without '--without prometheus'."
         apis["prometheus"] = DisabledApi(reads, message)
     else:
-        from waypost._server.api.prometheus.app import PrometheusApi
-
         apis["prometheus"] = PrometheusApi(reads)
     return apis

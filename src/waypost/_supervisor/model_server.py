@@ -10,7 +10,9 @@ import re
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy import httpx2
 
 from waypost._client.core import ClientCore
 from waypost._client.provider.registration import Registration
@@ -22,9 +24,6 @@ from waypost._net.host_port import join_host_port
 from waypost._os.tasks import cancel_and_wait, start_task
 from waypost._os.terminal import warn
 from waypost.model import LoadReport
-
-if TYPE_CHECKING:
-    import httpx2
 
 SCRAPE_S: Final = 0.25
 """The interval between two readings of the load.
@@ -134,8 +133,6 @@ class ModelServer:
 
     async def _scrape(self, client: httpx2.AsyncClient, is_starting: bool = False) -> _Reading:
         """Read the metrics, and print any problem. During the start, print only a status 503."""
-        import httpx2
-
         url = self._full_url()
         try:
             response = await client.get(url)
@@ -183,8 +180,6 @@ def _response_problem(url: str, status: int, is_starting: bool) -> str:
 
 def _client() -> httpx2.AsyncClient:
     """Create an HTTP client that sends the first of the server's API keys, if there are any."""
-    import httpx2  # The import is slow, and most programs have no metrics.
-
     keys = os.environ.get(KEY_VARIABLE, "").split(",")
     key = keys[0].strip()
     return httpx2.AsyncClient(

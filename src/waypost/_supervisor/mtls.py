@@ -48,6 +48,7 @@ from waypost._supervisor.address_finder import ports_text, program_addresses
 from waypost._supervisor.program_server import ProgramServer
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
+lazy from waypost._supervisor.local_checks import LocalChecks
 
 _ANY_PORT: Final = 0
 """Lets the system choose a free port."""
@@ -468,8 +469,6 @@ class ProtectedServer(ProgramServer):
         self._probes = {}
         if not checks:
             return
-
-        from waypost._supervisor.local_checks import LocalChecks
 
         target = Instance(service, "", route.host, route.port)
         relayed = LocalChecks(checks, target, lambda: self._has_stopped_proxy)

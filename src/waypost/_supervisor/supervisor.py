@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
+lazy import resource
 
 from waypost._os import signals, supervision
 from waypost._os.supervision import Supervision, children, send_signal
@@ -119,8 +120,6 @@ def adopt_orphans() -> None:
 
 def die_of(number: int) -> None:
     """End this process with a signal. As PID 1, return, because the kernel ignores the signal."""
-    import resource
-
     # A core dump could overwrite the program's. The limit does not apply to dumps into a pipe.
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     _prctl(_SET_DUMPABLE, 0)

@@ -25,6 +25,7 @@ instance when it enters the registry, and later code relies on that.
 import re
 from collections.abc import Iterable, Mapping
 from typing import Literal, NewType
+lazy from ipaddress import IPv6Address
 
 import msgspec
 
@@ -482,8 +483,6 @@ def is_malformed_ipv4(host: str) -> bool:
 
 
 def _is_ipv6(host: str) -> bool:
-    from ipaddress import IPv6Address
-
     try:
         IPv6Address(host)
     except ValueError:

@@ -4,7 +4,9 @@ import threading
 from collections.abc import Mapping
 from functools import cache, partial
 from http.cookiejar import CookieJar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple, TypedDict
+
+lazy import httpx2
 
 from waypost._balance.affinity import AffinityKey
 from waypost._balance.endpoint import TrackedEndpoint
@@ -25,9 +27,6 @@ from waypost.integrations.httpx._internals import wrap_network_backend
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import origin_of, url_of
 
-if TYPE_CHECKING:
-    import httpx2
-
 PROVIDER_EXTENSION: Final = "waypost_provider"
 """The request extension that holds the origin (scheme, host and port) of the called provider.
 
@@ -37,10 +36,13 @@ _KEEP_ALIVE_CONNECTIONS: Final = 20
 """The number of idle connections that a client with mutual TLS keeps, which is httpx's default."""
 
 
+type _Client = httpx2.Client  # Unlike the annotation of a field, an alias does not import httpx2.
+
+
 class _Clients(NamedTuple):
-    keep_alive: httpx2.Client
-    no_keep_alive: httpx2.Client
-    other_hosts: httpx2.Client
+    keep_alive: _Client
+    no_keep_alive: _Client
+    other_hosts: _Client
 
 
 class HttpClients:
@@ -63,8 +65,6 @@ class HttpClients:
         The URLs of these providers still begin with "http://". The client's transport for that
         scheme adds TLS with ``context``. An "https://" URL, as from a redirect, gets ordinary TLS.
         """
-        import httpx2
-
         cookies = self._ensure_clients().keep_alive.cookies.jar
         key = (context.server_name, keep_alive)
         with self._lock:
@@ -91,8 +91,7 @@ class HttpClients:
     def timeouts_of(self, options: Mapping[str, Any]) -> dict[str, float | None]:
         """Return the timeout of each phase of a request."""
         default = self._ensure_clients().keep_alive.timeout
-        timeout_class = type(default)  # This is ``httpx2.Timeout``, without an import per request.
-        return timeout_class(options.get("timeout", default)).as_dict()
+        return httpx2.Timeout(options.get("timeout", default)).as_dict()
 
     def client_for_other_hosts(self) -> httpx2.Client:
         """Return a thread-safe client that uses the proxy settings of the environment."""
@@ -112,8 +111,6 @@ class HttpClients:
             client.close()
 
     def _ensure_clients(self) -> _Clients:
-        import httpx2
-
         with self._lock:
             if self._clients is None:
                 context = DeferredContext(cache(httpx2.create_ssl_context))
@@ -131,8 +128,6 @@ class HttpClients:
 
 def _plain_transport(context: DeferredContext, **options: Any) -> httpx2.BaseTransport:
     """Create a transport for the providers without mutual TLS."""
-    import httpx2
-
     transport = httpx2.HTTPTransport(verify=context, trust_env=False, **options)
     consequence = "a slow name lookup counts as a connect timeout"
     wrap_network_backend(httpx2, transport, resolving_first, consequence)
@@ -141,8 +136,6 @@ def _plain_transport(context: DeferredContext, **options: Any) -> httpx2.BaseTra
 
 def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> httpx2.BaseTransport:
     """Create a transport that uses mutual TLS for the "http://" URLs of providers."""
-    import httpx2
-
     idle_connections = _KEEP_ALIVE_CONNECTIONS if keep_alive else 0
     limits = httpx2.Limits(max_keepalive_connections=idle_connections)
     to_providers = httpx2.HTTPTransport(verify=context, limits=limits)
@@ -257,9 +250,6 @@ class ProviderCall(SyncCall["httpx2.Response"]):
         url: str,
         options: RequestOptions,
     ) -> None:
-        import httpx2
-
-        self._library = httpx2
         self._http = http
         self._url = url
         self._options = options
@@ -290,7 +280,7 @@ class ProviderCall(SyncCall["httpx2.Response"]):
         super().__init__(router, route, method, _is_replayable(options), timeout_s)
 
     def target(self) -> str:
-        return self._library.URL(self._url).raw_path.decode()
+        return httpx2.URL(self._url).raw_path.decode()
 
     def headers(self) -> HeaderItems:
         return self._headers.raw
@@ -317,18 +307,18 @@ class ProviderCall(SyncCall["httpx2.Response"]):
 
         # Add this attempt's headers, timeout and extensions to a copy of the caller's options.
         options = self._options.copy()
-        headers = self._library.Headers(self._headers)
+        headers = httpx2.Headers(self._headers)
         options["headers"] = headers
         headers[TARGET_HEADER] = target_of(instance.service, instance.host, instance.port)
         if server_name := self.settings.server_name:
             headers.setdefault("host", server_name)
 
-        options["timeout"] = self._library.Timeout(**timeouts_of_attempt(self._timeouts, self))
+        options["timeout"] = httpx2.Timeout(**timeouts_of_attempt(self._timeouts, self))
         callers_extensions: Mapping[str, Any] = options.get("extensions") or {}
         extensions: dict[str, Any] = dict(callers_extensions)
         extensions.setdefault("sni_hostname", server_name or self._tls_name)
         extensions["trace"] = partial(self._trace, callers_extensions.get("trace"))
-        extensions[PROVIDER_EXTENSION] = origin_of(str(self._library.URL(url)))
+        extensions[PROVIDER_EXTENSION] = origin_of(str(httpx2.URL(url)))
         options["extensions"] = extensions
         return client.request(self.method, url, **options)
 
@@ -343,20 +333,20 @@ class ProviderCall(SyncCall["httpx2.Response"]):
             callers_trace(event, details)
 
     def classify(self, error: Exception) -> Outcome:
-        outcome = classify_httpx_error(self._library, error)
+        outcome = classify_httpx_error(httpx2, error)
         # A connection error after sending has begun is not the provider's. It belongs to a redirect
         # or to a call that the request body made, so the provider may have seen the request.
         is_from_later_request = outcome == "failed_before_sending" and self._has_sent
         return "failed_after_sending" if is_from_later_request else outcome
 
     def is_pool_full(self, error: Exception) -> bool:
-        return isinstance(error, self._library.PoolTimeout)
+        return isinstance(error, httpx2.PoolTimeout)
 
     def is_timeout(self, error: Exception) -> bool:
-        return isinstance(error, self._library.TimeoutException)
+        return isinstance(error, httpx2.TimeoutException)
 
     def no_instance(self, why: str) -> Exception:
-        return self._library.ConnectError(why) if self.tried else NoInstance(why)
+        return httpx2.ConnectError(why) if self.tried else NoInstance(why)
 
     def next_step(self) -> Step:
         step = super().next_step()

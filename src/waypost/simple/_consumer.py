@@ -8,7 +8,9 @@ choice for each URL origin (the scheme, host and port).
 import threading
 from collections import OrderedDict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Self, Unpack
+from typing import Final, Self, Unpack
+
+lazy import httpx2
 
 from waypost._balance.affinity import AffinityKey
 from waypost._balance.policy import PolicyFunction
@@ -25,10 +27,6 @@ from waypost.model import validate_service
 from waypost.simple._call import Choice, HttpClients, ProviderCall, RequestOptions
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import origin_of, url_of
-
-if TYPE_CHECKING:
-    import httpx2
-
 
 log = SafeLogger("waypost.client")
 

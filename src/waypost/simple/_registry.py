@@ -4,7 +4,7 @@ import atexit
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from waypost._balance.affinity import AffinityKey
 from waypost._balance.policy import PolicyFunction
@@ -19,9 +19,8 @@ from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
 from waypost.model import Instance
 from waypost.simple._urls import PATH, SCHEME, split_url, url_of
-
-if TYPE_CHECKING:
-    from waypost._server.app import ServerThread
+lazy from waypost._server.app import ServerThread
+lazy from waypost._server.config import ServerConfig
 
 
 class ServiceRegistry:
@@ -271,7 +270,4 @@ class ServiceRegistry:
 
 def _start_embedded() -> ServerThread:
     require_server()
-    from waypost._server.app import ServerThread
-    from waypost._server.config import ServerConfig
-
     return ServerThread(ServerConfig(native_port=0, http_port=None)).start()

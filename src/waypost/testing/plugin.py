@@ -5,12 +5,13 @@ and defers expensive imports until a fixture is used.
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 import pytest
 
-if TYPE_CHECKING:
-    from waypost.testing._registry import AsyncTemporaryRegistry, TemporaryRegistry
+lazy from waypost._calls.router import close_shared_clients
+lazy from waypost._client.settings.extras import server_problem
+lazy from waypost.testing import registry
+lazy from waypost.testing._registry import AsyncTemporaryRegistry, TemporaryRegistry, as_async
 
 __all__ = ["waypost_async_registry", "waypost_registry"]
 
@@ -31,10 +32,6 @@ def waypost_registry(
     Yields:
         The running registry.
     """
-    from waypost._calls.router import close_shared_clients
-    from waypost._client.settings.extras import server_problem
-    from waypost.testing import registry
-
     if problem := server_problem():
         pytest.fail(problem, pytrace=False)
 
@@ -64,6 +61,4 @@ def waypost_async_registry(waypost_registry: TemporaryRegistry) -> AsyncTemporar
     Returns:
         The same registry, with awaitable methods.
     """
-    from waypost.testing._registry import as_async
-
     return as_async(waypost_registry)

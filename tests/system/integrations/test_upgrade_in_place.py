@@ -92,7 +92,7 @@ def test_patch_does_not_blame_its_library(tmp_path: Path) -> None:
     assert RESTART in line
 
 
-def test_node_keeps_its_apis_and_reports_a_module_that_it_cannot_load(tmp_path: Path) -> None:
+def test_node_needs_no_further_module(tmp_path: Path) -> None:
     package = tmp_path / "waypost"
     shutil.copytree(Path(waypost.__file__).parent, package)
     (package / "_protocol/commit.txt").write_text("1a")
@@ -116,10 +116,10 @@ def test_node_keeps_its_apis_and_reports_a_module_that_it_cannot_load(tmp_path: 
                     response = client.get(f"/{path}/nothing")
                     assert response.status_code in (404, 501)
                     assert "disabled" not in response.text
-            assert problems() == []
+                assert client.get("/").status_code == 200
 
             switch = "cluster", "switch", "--engine=etcd", "--etcd=http://127.0.0.1:1"
-            assert "Restart the node" in cli.run(*switch, server=ready["native"]).err
-            assert [each for each in problems() if "Another build" in each]
+            assert "etcd" in cli.run(*switch, server=ready["native"]).err
+            assert problems() == []
         finally:
             node.kill()

@@ -10,16 +10,21 @@ SIGKILL. Every check is evaluated and every number is measured during the run.
 
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+lazy import asyncio
+lazy import logging
+lazy import os
+lazy import tempfile
 
 import click
 
 from waypost._cli import exits
 from waypost.errors import WaypostError
-
-if TYPE_CHECKING:
-    from waypost._cli.demo.processes import DemoProcesses
-    from waypost._cli.demo.screen import DemoScreen
+lazy from waypost._cli.demo.cluster_scenario import run_cluster_scenario
+lazy from waypost._cli.demo.playground import run_playground
+lazy from waypost._cli.demo.processes import DemoFailure, DemoProcesses
+lazy from waypost._cli.demo.scenario import run_scenario
+lazy from waypost._cli.demo.screen import DemoScreen
+lazy from waypost._os import signals
 
 
 @click.group(invoke_without_command=True)
@@ -36,8 +41,6 @@ def demo(context: click.Context) -> int:
     if context.invoked_subcommand is not None:
         return exits.OK
 
-    from waypost._cli.demo.scenario import run_scenario
-
     return run_demo(run_scenario)
 
 
@@ -52,8 +55,6 @@ def cluster() -> int:
     \b
     Exit codes: 0 all checks passed, 5 a check failed.
     """
-    from waypost._cli.demo.cluster_scenario import run_cluster_scenario
-
     return run_demo(run_cluster_scenario)
 
 
@@ -64,22 +65,11 @@ def console() -> int:
     The demo runs three nodes and the services of a small online shop until you press Ctrl-C. You
     can kill the leader from the console and watch the cluster recover.
     """
-    from waypost._cli.demo.playground import run_playground
-
     return run_demo(run_playground)
 
 
 def run_demo(run_scenario: Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]) -> int:
     """Run a scenario in a temporary directory, clean up, and return the exit code."""
-    import asyncio
-    import logging
-    import os
-    import tempfile
-
-    from waypost._cli.demo.processes import DemoFailure, DemoProcesses
-    from waypost._cli.demo.screen import DemoScreen
-    from waypost._os import signals
-
     # Silence the client library's warnings, because the demo prints its own messages about
     # disconnects and other failures.
     logging.getLogger("waypost").addHandler(logging.NullHandler())

@@ -15,6 +15,7 @@ from waypost._cli.doctor.findings import Finding
 from waypost._os.files import open_file, sync_file, write_at
 from waypost._os.terminal import sentence
 from waypost.errors import CorruptData, WaypostError
+lazy from waypost._server.cluster.inspection import inspect_directory
 
 FSYNC_GOOD_MS: Final = 10.0
 """The highest p99 fsync latency that is still rated "good". etcd recommends the same limit."""
@@ -218,8 +219,6 @@ def file_system_of(path: Path, mounts: Path = Path("/proc/mounts")) -> str:
 
 def check_data(directory: Path) -> Finding:
     """Check a data directory for corruption and summarize its contents."""
-    from waypost._server.cluster.inspection import inspect_directory
-
     if not directory.is_dir() or not any(directory.iterdir()):
         return Finding("data", "note", f"{directory} is empty, so a node would start with no data.")
 

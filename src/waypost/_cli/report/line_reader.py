@@ -10,6 +10,7 @@ import threading
 from collections import deque
 from contextlib import suppress
 from typing import Final
+lazy import fcntl
 
 BUFFER_BYTES_MAX: Final = 16 << 20
 """The size of the unprocessed lines, which is about 20,000 of Traefik's."""
@@ -33,8 +34,6 @@ class LineReader:
         self._lock = threading.Lock()
 
         if sys.platform == "linux":
-            import fcntl
-
             with suppress(OSError):  # The input may be a file.
                 fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, _READ_BYTES)
 

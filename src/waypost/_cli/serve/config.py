@@ -16,6 +16,8 @@ from waypost._cli.options import GroupedCommand
 from waypost._cli.unknown_variables import warn_of_unknown_variables
 from waypost._user_files import read_user_file
 from waypost.errors import did_you_mean
+lazy from waypost._application.toml_parser import parse_toml
+lazy from waypost._cli.serve.install import install
 
 _PREFIX: Final = "WAYPOST_SERVE_"
 FILE: Final = Path("waypost.toml")
@@ -49,8 +51,6 @@ class InstallableCommand(GroupedCommand):
     def invoke(self, ctx: click.Context) -> Any:
         if _INSTALL_OPTIONS not in ctx.meta:
             return super().invoke(ctx)
-
-        from waypost._cli.serve.install import install
 
         return ctx.invoke(install, self, ctx.meta[_INSTALL_OPTIONS])
 
@@ -107,8 +107,6 @@ def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None
                 f"{path} is owned by another user. If you trust the file, pass it explicitly "
                 "with --config."
             )
-
-    from waypost._application.toml_parser import parse_toml
 
     try:
         settings = parse_toml(read_user_file(path))

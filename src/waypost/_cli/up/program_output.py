@@ -17,6 +17,7 @@ from contextlib import suppress
 from math import inf
 from time import monotonic
 from typing import Final
+lazy import termios
 
 _LINE_CHARS_MAX: Final = 64 << 10
 """The length at which a line is split, so that an endless line cannot fill the memory."""
@@ -80,8 +81,6 @@ class ProgramOutput:
         # Do not wait for the lock, which the reader holds while the user's terminal is paused.
         if not self._lock.acquire(blocking=False):
             return
-
-        import termios
 
         try:
             if monotonic() > self._due_s:

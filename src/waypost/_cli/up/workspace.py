@@ -17,6 +17,9 @@ from typing import NoReturn, Self
 
 from waypost._os.supervision import END_S_MAX
 
+if sys.platform == "win32":
+    lazy from waypost._supervisor.windows import end_descendants_at_exit
+
 
 class Workspace:
     """Enter this object while the process has only one thread."""
@@ -24,8 +27,6 @@ class Workspace:
     def __enter__(self) -> Self:
         self.folder = Path(tempfile.mkdtemp(prefix="waypost-up-"))
         if sys.platform == "win32":
-            from waypost._supervisor.windows import end_descendants_at_exit
-
             end_descendants_at_exit()
             return self
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from waypost._balance.policy import PolicyFunction
 from waypost._balance.policy_names import validate_policy
@@ -35,9 +35,7 @@ from waypost._protocol.access.connection_string import parse_static
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 from waypost.errors import Unavailable
 from waypost.model import ServiceName, validate_service
-
-if TYPE_CHECKING:
-    from waypost._client.consumer.certificate import CertificateKeeper
+lazy from waypost._client.consumer.certificate import CertificateKeeper, CredentialCache
 
 SWEEP_S: Final = 10.0
 """How often a client looks for unused services. This is the precision of the idle limits."""
@@ -171,8 +169,6 @@ class ConsumerCore:
     def certificate_keeper(self, service: ServiceName = "") -> CertificateKeeper:
         """Return the keeper of the certificate for calls, or for serving a name."""
         if service not in self._certificates:
-            from waypost._client.consumer.certificate import CertificateKeeper, CredentialCache
-
             cache = CredentialCache(self.options, self.cache, ".certificate")
             self._certificates[service] = CertificateKeeper(
                 self.channel, self.namespace, cache, self.timeout_s, service

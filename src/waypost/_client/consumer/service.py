@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
 import msgspec
@@ -38,10 +38,8 @@ from waypost._protocol.routing.queries import matching, select
 from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import Change, Instance, Query, Record, ServiceName
-
-if TYPE_CHECKING:
-    from waypost._client.consumer.certificate import Certificate, CertificateKeeper
-    from waypost._client.consumer.spares import Spares
+lazy from waypost._client.consumer.certificate import Certificate, CertificateKeeper
+lazy from waypost._client.consumer.spares import Spares
 
 log = SafeLogger("waypost.client")
 

@@ -20,11 +20,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, cast
 
-from waypost import __version__
 from waypost._client.link.liveness import Liveness
 from waypost._client.link.login import Login
 from waypost._client.link.node_tls import SlowHandshake, connect_to_node, is_own_operator
 from waypost._decoding import UNDECODABLE
+from waypost._installation import __version__
 from waypost._net.host_names import server_names
 from waypost._net.os_errors import failure_reason
 from waypost._os.forks import after_fork

@@ -7,7 +7,7 @@ import secrets
 import time
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -43,9 +43,8 @@ from waypost._server.transport.fd_limits import Files
 from waypost._user_files import read_user_file
 from waypost.errors import Denied, Invalid, Unauthenticated
 from waypost.model import validate_namespace
-
-if TYPE_CHECKING:
-    from waypost._compat.agent.xds import XdsProxy
+lazy from waypost._compat.agent import xds
+lazy from waypost._compat.agent.xds import XdsProxy
 
 log = logging.getLogger("waypost.agent")
 
@@ -132,8 +131,6 @@ class Agent:
         self._xds: XdsProxy | None = None
         if config.xds_port is not None:
             _extensions.load("xds", "server:XdsServer")  # Its error names a missing package.
-            from waypost._compat.agent import xds
-
             self._xds = xds.XdsProxy(self.session, lookups, self._tracker, clients, config.host)
         self._tasks: list[asyncio.Task[None]] = []
 

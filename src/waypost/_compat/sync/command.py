@@ -5,7 +5,8 @@ import sys
 from collections import Counter
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
+lazy import asyncio
 
 import click
 
@@ -15,11 +16,12 @@ from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_list
 from waypost._os import signals
 from waypost._os.terminal import is_writable
-
-if TYPE_CHECKING:
-    from waypost._compat.sync.backend import Backend
-    from waypost._compat.sync.entries import SyncStep
-    from waypost._compat.sync.loop import Sync
+lazy from waypost._cli.stderr_log import log_to_stderr
+lazy from waypost._compat.sync.backend import Backend, open_backend
+lazy from waypost._compat.sync.entries import SyncStep, address_of
+lazy from waypost._compat.sync.location import parse_location
+lazy from waypost._compat.sync.loop import Sync
+lazy from waypost.model import NO_PORT, Instance
 
 HOLD: Final = "5m"
 """The default value of ``--hold``.
@@ -108,12 +110,6 @@ def sync(
       waypost://HOST:8300
       zookeeper://HOST:2181[/PATH][?layout=curator|spring|dubbo]
     """
-    import asyncio
-
-    from waypost._cli.stderr_log import log_to_stderr
-    from waypost._compat.sync.backend import open_backend
-    from waypost._compat.sync.location import parse_location
-    from waypost._compat.sync.loop import Sync
 
     def backend_of(side: str) -> Backend:
         """Open the registry that the options of one side, "from" or "to", describe."""
@@ -161,7 +157,6 @@ def _has_originals(backend: Backend) -> bool:
 
 async def run_until_stopped(work: Sync, ready_file: Path | None) -> None:
     """Run a sync until SIGTERM or SIGINT, printing JSON events if the output is piped."""
-    import asyncio
 
     def report(event: dict[str, object]) -> None:
         _set_ready(ready_file, is_ready=work.is_ready)
@@ -199,8 +194,6 @@ def _set_ready(file: Path | None, *, is_ready: bool) -> None:
 
 def _print_steps(steps: list[tuple[Backend, SyncStep]], if_none: str) -> None:
     """Print the steps of a sync as a table or as JSON. ``if_none`` replaces an empty table."""
-    from waypost._compat.sync.entries import address_of
-    from waypost.model import NO_PORT, Instance
 
     def address(instance: Instance) -> str:
         return instance.host if instance.port == NO_PORT else address_of(instance)

@@ -74,8 +74,7 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
 )
 """The key usage extension for CA certificates.
 
-Strict verifiers, such as the ``ssl`` module of Python 3.13, reject CA certificates that lack this
-extension.
+Strict verifiers, such as Python's ``ssl`` module, reject CA certificates that lack this extension.
 """
 _SIGNS_HANDSHAKES: Final = x509.KeyUsage(
     digital_signature=True,

@@ -29,6 +29,7 @@ from waypost._protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER
 from waypost._proxy.errors import LOG_EVERY_S, ProxyError, log, response_of
 from waypost._proxy.inbound.admission import Authorizer, Peer
 from waypost._proxy.inbound.program import Program
+lazy from waypost._net.http.h2_server import Http2Server
 
 _DISCARD_S: Final = 2.0
 """How long input is discarded after a response, because a reset could overtake the response."""
@@ -133,8 +134,6 @@ class _Http1Refusal(_Refusing, Http1Server):
 
 @cache
 def _http2_refusal() -> type[_Refusing]:
-    from waypost._net.http.h2_server import Http2Server  # Most processes never need ngh2.
-
     class Http2Refusal(_Refusing, Http2Server):
         pass
 

@@ -21,6 +21,7 @@ from waypost._proxy.outbound.health_watch import WATCH, watch_health
 from waypost._proxy.outbound.http_call import HttpCall
 from waypost._proxy.outbound.pools import Pool
 from waypost._proxy.outbound.port import LocalPort
+lazy from waypost._proxy.outbound.http2_caller import Http2Caller
 
 _RPC_TYPES: Final = grpc.CONTENT_TYPE, connect.CONTENT_TYPE
 _LARGE_HEAD_BYTES: Final = 8_000
@@ -156,8 +157,6 @@ class NewCaller(Connection):
 
 def serve_http2(port: LocalPort, old: Connection, received: bytes) -> None:
     """Continue with HTTP/2 on a connection that has received the preface."""
-    from waypost._proxy.outbound.http2_caller import Http2Caller  # It imports ngh2.
-
     port.note_http2()
     handler = HttpHandler(port, old.local_address, port.http2_pools)
     caller = Http2Caller(port.connections, handler)

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.instance_pools import UNUSED_S
@@ -22,9 +22,7 @@ from waypost._protocol.calls.call_target import target_of
 from waypost._protocol.calls.destinations import Destination
 from waypost._proxy.outbound.dialer import Dialer
 from waypost.model import Instance
-
-if TYPE_CHECKING:
-    from waypost._net.http.h2_client import Http2Client
+lazy from waypost._net.http.h2_client import Http2Client
 
 _OPENING_S: Final = 20.0
 """The timeout for opening an HTTP/2 connection, as in gRPC. A call may stop waiting earlier."""
@@ -243,8 +241,6 @@ class Http2Pool(Pool):
 
     async def _connect(self, limit_s: float = _OPENING_S) -> Http2Client:
         """Open a connection within ``_OPENING_S``. ``limit_s`` is only a hint for the dialer."""
-        from waypost._net.http.h2_client import Http2Client  # It imports ngh2.
-
         scheme = b"https" if self.to.has_own_tls else b"http"
         make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S, connect_again=self._connect)
         async with asyncio.timeout(_OPENING_S):

@@ -23,6 +23,7 @@ from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
 from typing import Final
+lazy import pwd
 
 import msgspec
 
@@ -285,8 +286,6 @@ def _check_permissions(root: Path, path: Path, *, is_folder: bool) -> None:
 
 
 def _user_name(uid: int) -> str:
-    import pwd  # Only available on Unix.
-
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:  # The user of a container often has no name.

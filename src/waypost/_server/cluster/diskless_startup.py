@@ -21,9 +21,15 @@ from waypost._server.cluster.engine_factory import (
 )
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster, own_hello
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.epoch_connection import EtcdLogs
+from waypost._server.engine.etcd.layout import keys_of
 from waypost._server.engine.etcd.participant import Participant
+from waypost._server.engine.etcd.preflight import require_private, require_secret
+from waypost._server.engine.etcd.recovery import accept_restore, discard_failed_entry
+from waypost._server.engine.etcd.registry_setup import find_epoch, read_initial_version
+from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.etcd_client.client import EtcdClient
 from waypost._server.registry.cluster_version import InitialVersion
 from waypost._server.registry.node import Node
 from waypost.errors import Invalid
@@ -68,9 +74,7 @@ async def open_diskless_node(
     own_nid = generate_nid()
     borrowed_nid = min(epoch.members)
     hello = own_hello(config, node, registry.peer_cluster_id, own_nid, has_disk=False)
-    external_logs = EtcdOnDemand(
-        Participant(borrowed_nid, node, hello), config.etcd, config.settings
-    )
+    external_logs = EtcdLogs(Participant(borrowed_nid, node, hello), config.etcd, config.settings)
     engine = create_engine(
         config,
         Boot(epoch=epoch),
@@ -109,14 +113,12 @@ async def open_diskless_node(
     return node
 
 
-async def _replay_log(node: Node, engine: MemberEngine, external_logs: EtcdOnDemand) -> bool:
+async def _replay_log(node: Node, engine: MemberEngine, external_logs: EtcdLogs) -> bool:
     """Apply the log in etcd to the node's catalog, or stop the engine if that fails.
 
     Returns:
         True if the registry is new, which means that its log is empty and no node is running.
     """
-    from waypost._server.engine.etcd.preflight import require_secret
-
     try:
         # ``present`` is the connection to the current epoch. It was created with the engine.
         assert external_logs.present is not None
@@ -134,7 +136,7 @@ def _start_serving(
     node: Node,
     engine: MemberEngine,
     peers: Cluster,
-    external_logs: EtcdOnDemand,
+    external_logs: EtcdLogs,
 ) -> None:
     """Start the engine, then the delivery of new log entries to it, and then the node."""
     node.on_new_access.append(partial(_stop_without_secret, node, engine))
@@ -158,13 +160,6 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
     Only a node without a secret creates a missing registry. An empty replacement for a secured
     registry would look healthy, but would lack all tokens and permanent instances.
     """
-    from waypost._server.engine.etcd.layout import keys_of
-    from waypost._server.engine.etcd.preflight import require_private
-    from waypost._server.engine.etcd.recovery import accept_restore, discard_failed_entry
-    from waypost._server.engine.etcd.registry_setup import find_epoch, read_initial_version
-    from waypost._server.engine.etcd.restores import read_registry_id
-    from waypost._server.etcd_client.client import EtcdClient
-
     etcd = config.etcd
     if config.must_be_secured:
         await require_private(etcd, "start this node with --insecure")
@@ -185,8 +180,6 @@ async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Regi
 
 def _stop_without_secret(node: Node, engine: MemberEngine) -> None:
     """Stop a diskless node if the registry requires a secret that the node does not have."""
-    from waypost._server.engine.etcd.preflight import require_secret
-
     try:
         require_secret(node)
     except Invalid as error:

@@ -13,7 +13,7 @@ from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member
 from waypost._os.rng import random
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.epoch_connection import EtcdLogs
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
@@ -36,7 +36,7 @@ def create_engine(
     applied: int,
     storage: Storage | None,
     node: Node,
-    external_logs: EtcdOnDemand | None,
+    external_logs: EtcdLogs | None,
     on_fatal: Callable[[BaseException], None],
 ) -> MemberEngine:
     """Create the engine of the node with the id ``me``, without starting it.

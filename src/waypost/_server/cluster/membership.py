@@ -30,7 +30,7 @@ from waypost._server.cluster.leadership import (
 )
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import TrustedNodes
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.epoch_connection import EtcdLogs
 from waypost._server.engine.etcd.participant import ANYWAY
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.runtime.wakeups import wakeups
@@ -88,7 +88,7 @@ class Membership:
         *,
         trusted_nodes: TrustedNodes,
         status: ClusterStatus,
-        external_logs: EtcdOnDemand,
+        external_logs: EtcdLogs,
         clock: Callable[[], int],
     ) -> None:
         self._me = me

@@ -27,7 +27,7 @@ from waypost._server.cluster.peer_calls import (
 from waypost._server.cluster.peer_drains import PeerDrains
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.epoch_connection import EtcdLogs
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.cluster_version import own_build
@@ -69,7 +69,7 @@ class Cluster:
         snapshots: SnapshotStore | None,
         addresses: dict[int, str],
         *,
-        external_logs: EtcdOnDemand,
+        external_logs: EtcdLogs,
         on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None,
         clock: Callable[[], int],
         random: Callable[[], float],

@@ -52,7 +52,7 @@ from waypost._server.cluster.node_config import NodeConfig, validate_config
 from waypost._server.cluster.peer_health import missing_members
 from waypost._server.cluster.peer_nodes import Cluster, own_hello
 from waypost._server.cluster.second_registry import ClaimGuard, claimed_error, is_implicit
-from waypost._server.engine.etcd.on_demand import EtcdOnDemand
+from waypost._server.engine.etcd.epoch_connection import EtcdLogs
 from waypost._server.engine.etcd.participant import Participant
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.engine.state_snapshots import Storage
@@ -97,7 +97,7 @@ class _NodeParts(NamedTuple):
     node: Node
     engine: MemberEngine
     peers: Cluster
-    external_logs: EtcdOnDemand
+    external_logs: EtcdLogs
     is_log_without_epoch: bool
     """True if the log on the disk mentions no epoch yet, as on the node's first start."""
     had_disaster_recovery: bool
@@ -238,7 +238,7 @@ def _build_node(
 
         applied = boot.snap.index
         hello = own_hello(config, node, identity.cluster, me, has_disk=True)
-        external_logs = EtcdOnDemand(Participant(me, node, hello), config.etcd, config.settings)
+        external_logs = EtcdLogs(Participant(me, node, hello), config.etcd, config.settings)
         engine = create_engine(
             config,
             boot,

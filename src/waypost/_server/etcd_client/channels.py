@@ -10,8 +10,10 @@ import ssl
 import threading
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
+
+lazy import grpc
 
 from waypost._net.host_names import server_names
 from waypost._net.host_port import join_host_port
@@ -23,9 +25,6 @@ from waypost.errors import (
     Invalid,
     TimedOut,
 )
-
-if TYPE_CHECKING:
-    import grpc
 
 CALL_S: Final = 2.0
 """The timeout for one attempt of an etcd call while etcd responds quickly.
@@ -175,8 +174,6 @@ class Channels:
         """
         if index in self._open:
             return self._open[index]
-        import grpc
-
         host, port, is_secure = self._targets[index]
         try:
             target = _grpc_target(await server_names().resolve(host), port)
@@ -217,8 +214,6 @@ async def messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes]:
 
     Reading from the call blocks, so a separate thread reads the messages into a bounded buffer.
     """
-    import grpc
-
     loop = asyncio.get_running_loop()
     messages: asyncio.Queue[bytes | None] = asyncio.Queue()
     room = threading.Semaphore(_READ_AHEAD)
@@ -305,8 +300,6 @@ def _credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
             "certificate and its unencrypted private key in PEM format.",
             field="etcd",
         ) from None
-    import grpc
-
     return grpc.ssl_channel_credentials(ca, key, cert)
 
 

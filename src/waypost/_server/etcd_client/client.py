@@ -15,7 +15,9 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy import grpc
 
 from waypost._net.backoff import Backoff
 from waypost._os.rng import random
@@ -31,9 +33,6 @@ from waypost.errors import (
     Unavailable,
     WaypostError,
 )
-
-if TYPE_CHECKING:
-    import grpc
 
 READ_S: Final = 5.0
 """The total time for which an idempotent call is retried.

@@ -24,7 +24,6 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from waypost._installation import refused_modules
 from waypost._os.log_limit import LogLimit
 from waypost._protocol.problems import NodeProblem, Severity
 from waypost.errors import WaypostError
@@ -90,17 +89,6 @@ class _LoggedEvent(NamedTuple):
     is_resolved: bool
 
 
-def installation_problems() -> list[NodeProblem]:
-    """Return a problem if this process could not import a module after an upgrade in place."""
-    if not refused_modules:
-        return []
-    message = (
-        f"Another build of Waypost was installed after this process had started, so it cannot "
-        f"load {min(refused_modules)}. Restart the process."
-    )
-    return [NodeProblem("ComponentDown", "error", message, "installation")]
-
-
 class Problems:
     """Collects the problems of a node, and logs when each one begins and ends.
 
@@ -117,7 +105,7 @@ class Problems:
         self.crashes: dict[str, NodeProblem] = {}
         """The problem of each component that has raised an unexpected exception, by name."""
         self._crash_log = LogLimit(1, CRASH_LOG_EVERY_S)
-        self._public: list[Finder] = [self.crashes.values, installation_problems]
+        self._public: list[Finder] = [self.crashes.values]
         self._private: list[Finder] = []
         self._filtered: list[FilteredFinder] = []
         self.common_cause: Callable[[], CommonCause | None] = lambda: None

@@ -164,7 +164,7 @@ class HttpApi[Route: AnyRoute](ABC):
         """Return the request path to match against the routes."""
         return request.path
 
-    def observe(
+    def observe(  # noqa: B027 - most APIs record nothing
         self, resource: PathRoutes[Route] | None, method: str, status: int, started_s: float
     ) -> None:
         """Record a request that started at a ``perf_counter`` time. Its path may be unknown."""

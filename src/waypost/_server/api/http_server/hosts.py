@@ -22,10 +22,14 @@ from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Final
+lazy import fcntl
 
 from waypost._client.provider.own_host import routed_address
 from waypost._net.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
+
+if sys.platform != "linux":
+    lazy import psutil
 
 log = logging.getLogger("waypost.api.http")
 
@@ -133,19 +137,15 @@ def names_of_this_machine() -> set[str]:
 def addresses_of_this_machine() -> set[str]:
     """Return the IPv4 address of each network interface."""
     if sys.platform != "linux":
-        import psutil
-
         addresses = chain.from_iterable(psutil.net_if_addrs().values())
         return {address.address for address in addresses if address.family == socket.AF_INET}
-
-    from fcntl import ioctl
 
     own_addresses: set[str] = set()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, interface in socket.if_nameindex():
             with suppress(OSError):  # Skip interfaces that have no IPv4 address.
                 ifreq = interface.encode().ljust(_IFREQ_BYTES, b"\0")
-                result = ioctl(sock, _SIOCGIFADDR, ifreq)
+                result = fcntl.ioctl(sock, _SIOCGIFADDR, ifreq)
                 own_addresses.add(socket.inet_ntoa(result[_IFREQ_ADDRESS]))
     return own_addresses
 

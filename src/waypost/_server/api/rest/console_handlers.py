@@ -1,8 +1,10 @@
 """The handlers for the web console's static files, and for the diagnostic data that it shows."""
 
 import asyncio
+import gzip
 from datetime import UTC, datetime
 from functools import cache
+from importlib import resources
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -115,8 +117,6 @@ class AuditResponse(msgspec.Struct, frozen=True):
 @cache
 def _files(folder: str) -> dict[str, bytes]:
     """Return the contents of the HTML, CSS and JavaScript files in a folder, keyed by name."""
-    from importlib import resources
-
     return {
         file.name: file.read_bytes()
         for file in resources.files("waypost._server.api.rest").joinpath(folder).iterdir()
@@ -127,8 +127,6 @@ def _files(folder: str) -> dict[str, bytes]:
 @cache
 def _packed_library(name: str) -> bytes:
     """Return a bundled third-party library, compressed with gzip."""
-    import gzip
-
     return gzip.compress(_files("console/vendor")[name], compresslevel=6)
 
 

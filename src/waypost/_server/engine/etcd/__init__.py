@@ -1,8 +1,7 @@
 """Stores the replicated log in an existing etcd cluster (see ``design/etcd-keys.md``).
 
-``on_demand`` imports this package when an epoch first uses etcd. ``epoch_connection`` then joins
-the epoch: ``log_setup`` opens or creates its keys (``layout``), and ``log_reader`` reads what the
-node lacks.
+``epoch_connection`` joins an epoch that uses etcd: ``log_setup`` opens or creates its keys
+(``layout``), and ``log_reader`` reads what the node lacks.
 
 A write goes from the engine's ``ExternalCore`` through ``epoch_connection`` to ``log``, whose
 ``writer`` appends it in one transaction. The watch in ``log`` delivers it to every node, including

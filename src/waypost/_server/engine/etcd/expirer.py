@@ -18,6 +18,7 @@ remain visible to readers of an older revision.
 import asyncio
 import logging
 from collections.abc import Iterable
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -140,9 +141,8 @@ async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) ->
         keys.log, keys.log_end, keys_only=True, max_mod_revision=head.mod_revision
     )
     covered = [kv.key for kv in (await client.range(request)).kvs]
-    for start in range(0, len(covered), _DELETES):
-        deletes = [rpc.delete(key) for key in covered[start : start + _DELETES]]
-        await client.txn([], deletes)
+    for batch in batched(covered, _DELETES):
+        await client.txn([], [rpc.delete(key) for key in batch])
 
 
 def _end_of(prefix: bytes) -> bytes:

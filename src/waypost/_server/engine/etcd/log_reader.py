@@ -9,6 +9,7 @@ Invariants:
 import asyncio
 import hashlib
 from collections.abc import Sequence
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -232,7 +233,6 @@ async def _read_entry_keys(
     # range for every page before it filters by revision, which takes quadratic time.
     listed = await written_in(keys.log, keys.log_end, keys_only=True)
     stored: list[rpc.KeyValue] = []
-    for offset in range(0, len(listed), _PAGE):
-        page = listed[offset : offset + _PAGE]
+    for page in batched(listed, _PAGE):
         stored += await written_in(page[0].key, page[-1].key + b"\0", keys_only=False)
     return stored

@@ -18,14 +18,15 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
+from importlib import import_module
 from ipaddress import ip_address, ip_network
 from typing import Any, Final, NamedTuple
-from urllib.request import getproxies_environment
+lazy from urllib.request import getproxies_environment
 
-import httpx2
-import jwt
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+lazy import httpx2
+lazy import jwt
 
 from waypost._net.tls import clean_copy
 from waypost._protocol.access.trust_rules import TrustRule, claimed_issuer, is_safe_url
@@ -100,7 +101,7 @@ def _tls_context(rule: TrustRule) -> ssl.SSLContext:
             context = ssl.create_default_context(cafile=authorities)
     except OSError as error:  # The error does not name the file.
         raise ValueError(f"{rule.ca_file} cannot be loaded: {error.strerror}") from None
-    # Python 3.13 would reject the CA of an older Kubernetes cluster, which lacks X.509 extensions.
+    # Strict checks reject the CA of an older Kubernetes cluster, which lacks X.509 extensions.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
@@ -189,9 +190,18 @@ def _is_exempt(url: httpx2.URL, entry: str) -> bool:
     return entry == "*" or f".{url.host}".endswith(f".{domain}")
 
 
+def import_libraries() -> None:
+    """Import the lazy libraries of this module, which take 5 MiB and would block an event loop."""
+    for library in "httpx2", "jwt":
+        import_module(library)
+
+
+type _Jwk = jwt.PyJWK  # Unlike the annotation of a field, an alias does not import the library.
+
+
 class _Key(NamedTuple):
     id: str | None
-    by_algorithm: dict[str, jwt.PyJWK]
+    by_algorithm: dict[str, _Jwk]
     """The key for each algorithm that it accepts. Before PyJWT 2.16, a ``PyJWK`` has only one."""
     fingerprint: str
     """A digest of the public key, which is the same for every way to write the key."""

@@ -34,8 +34,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from waypost._protocol.access.claims import select_claims
 from waypost._protocol.access.credentials import validate_jwt_size
@@ -47,6 +46,12 @@ from waypost._protocol.access.trust_rules import (
     oldest_first,
 )
 from waypost._protocol.problems import NodeProblem, Severity
+from waypost._server.features.access.issuer_keys import (
+    STUCK_S,
+    Issuer,
+    import_libraries,
+    unverified_claims,
+)
 from waypost._server.features.access.refusal_reasons import (
     InvalidClaim,
     NearMiss,
@@ -59,9 +64,6 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable, WaypostError
-
-if TYPE_CHECKING:
-    from waypost._server.features.access.issuer_keys import Issuer
 
 _SECOND_NS: Final = 1_000_000_000
 
@@ -201,8 +203,8 @@ class TrustedIssuers:
         """Callbacks that receive the identity of each JWT whose only fault is its age."""
         self._node = node
         self._issuers: dict[tuple[str, ...], Issuer] = {}
-        self._import: asyncio.Future[object] | None = None
-        """The import of ``issuer_keys`` and its libraries, or None until a rule needs them."""
+        self._import: asyncio.Future[None] | None = None
+        """The import of the libraries of ``issuer_keys``, or None until a rule needs them."""
         self._ticked_ns = node.clock()
         self._checks = SignatureChecks()
         self._log = RefusalLog(node.clock)
@@ -267,8 +269,6 @@ class TrustedIssuers:
         """
         if not self._issuers:  # The libraries may not be imported yet.
             return None
-        from waypost._server.features.access.issuer_keys import unverified_claims
-
         with suppress(Unauthenticated):
             validate_jwt_size(text)
             payload = unverified_claims(text)
@@ -308,8 +308,6 @@ class TrustedIssuers:
             validate_jwt_size(text)
             # All logins share the import, so canceling this one must not cancel it.
             await asyncio.shield(self._begin_import())
-            from waypost._server.features.access.issuer_keys import unverified_claims
-
             await pause()
             return unverified_claims(text)
         except Unauthenticated as error:
@@ -414,24 +412,18 @@ class TrustedIssuers:
     async def load(self, rule: TrustRule) -> str:
         """Load a rule's keys now. Return the reason for a failure, or "" if they were loaded."""
         await asyncio.shield(self._begin_import())
-        from waypost._server.features.access.issuer_keys import STUCK_S
-
         issuer = self._issuer_of(rule)
         await asyncio.wait([issuer.fetch()], timeout=STUCK_S + 1)
         return issuer.failure
 
-    def _begin_import(self) -> asyncio.Future[object]:
+    def _begin_import(self) -> asyncio.Future[None]:
         """Import the libraries in a thread. They load slowly, and most nodes never need them."""
         if self._import is None:
-            self._import = asyncio.get_running_loop().run_in_executor(
-                None, import_module, "waypost._server.features.access.issuer_keys"
-            )
+            self._import = asyncio.get_running_loop().run_in_executor(None, import_libraries)
         return self._import
 
     def _issuer_of(self, rule: TrustRule) -> Issuer:
         """Return a rule's issuer, creating it if necessary. Await ``_begin_import`` first."""
-        from waypost._server.features.access.issuer_keys import Issuer
-
         key_location = rule.key_location
         if key_location not in self._issuers:
             self._issuers[key_location] = Issuer(rule, self._node.clock)

@@ -14,6 +14,7 @@ All times are cluster times. ``serving_since_ms`` is when this node started or r
 """
 
 from collections.abc import Callable, Generator, Iterator
+from itertools import batched
 from typing import Final, NamedTuple
 
 from waypost._protocol.access.trust_rules import rule_name_of
@@ -137,8 +138,8 @@ class Sweeper:
                 why = f"lease expired: silent for {silent_s:.1f} s. {result.condition}."
                 evictions.append((service, instance_id, record.revision, why))
 
-        for start in range(0, len(evictions), _EVICTIONS_PER_WRITE):
-            self._propose(Sweep(tuple(evictions[start : start + _EVICTIONS_PER_WRITE])))
+        for batch in batched(evictions, _EVICTIONS_PER_WRITE):
+            self._propose(Sweep(batch))
             self._due_at_ms = now_ms + _RETRY_MS
             yield _BYTES_PER_TICK  # This ends the tick, so that each tick proposes one write.
 
