@@ -8,6 +8,10 @@ from setuptools import setup
 from setuptools.command.build_py import build_py
 from setuptools.command.sdist import sdist
 
+# pip reads requires-python only after this script, in which the source would raise a SyntaxError.
+if sys.version_info < (3, 15):  # noqa: UP036
+    sys.exit(f"Waypost needs Python 3.15 or later, but this is Python {sys.version.split()[0]}.")
+
 COMMIT_FILE = Path("waypost/_protocol/commit.txt")
 
 

@@ -10,6 +10,7 @@ gate_packages=(
   git=git                # the earlier releases
   ip=iproute2            # network namespaces
   make=make
+  /usr/bin/python3=python3 # programs on an older Python
   /usr/sbin/nft=nftables # protects the ports of deployed programs, and injects network faults
   node=nodejs            # a program that is not Python
   npm=npm                # the console's linter, and the Node clients of the full run

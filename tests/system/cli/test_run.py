@@ -4,11 +4,14 @@ import shlex
 import signal
 import socket
 import sys
+import urllib.request
 import venv
 from pathlib import Path
 
 import pytest
 
+from tests.support.network_guard.plugin import guard_environment
+from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from tests.support.processes import Cli
 from waypost._client.blocking import BlockingRegistry
@@ -26,6 +29,19 @@ import socket, sys
 listeners = [socket.create_server(("127.0.0.2", int(port))) for port in sys.argv[1:]]
 while True:
     listeners[0].accept()
+"""
+OLDER_PYTHON = "/usr/bin/python3"  # Debian's
+RELAY = """
+import http.server, os, urllib.request
+
+class Relay(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        body = urllib.request.urlopen(os.environ["URL"]).read() if self.path == "/relay" else b"tea"
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(body)
+
+http.server.ThreadingHTTPServer(("127.0.0.1", 0), Relay).serve_forever()
 """
 SERIAL = """
 import socket, sys, time
@@ -132,6 +148,38 @@ def test_python_that_uses_only_upstreams_needs_no_waypost(
 
     assert "cannot load Waypost" in errors()
     assert "cannot load Waypost" not in errors("--upstream", f"orders:{free_port()}")
+
+
+def test_older_python_is_registered_and_drained_and_has_upstreams(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    env = {"URL": "http://older.waypost/tea"}
+    arguments = "older", "--linger", "0", "--upstream", "URL", "--", OLDER_PYTHON, "-c", RELAY
+    with (
+        registry.watch("older") as watch,
+        cli.start("run", *arguments, server=server, env=env) as process,
+    ):
+        port = next(watch).record.instance.port
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/relay") as response:
+            assert response.read() == b"tea"
+        errors = process.stop().err
+
+        assert next(watch).record.health == "draining"
+    assert "Traceback" not in errors
+    assert "Python 3.15" not in errors
+
+
+@pytest.mark.parametrize("path", [(), (ROOT / "src",)], ids=["without-waypost", "with-source"])
+def test_older_python_gets_one_sentence_about_calls_by_name(
+    cli: Cli, path: tuple[Path, ...]
+) -> None:
+    program = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'print(1)'])"
+    result = cli.spawn("run", "--", OLDER_PYTHON, "-c", program, env=guard_environment(*path))
+
+    (line,) = (line for line in result.err.splitlines() if "waypost" in line)
+    assert line.startswith("waypost: Calls by name and hooks need Python 3.15")
+    assert "Traceback" not in result.err
+    assert (result.code, result.out) == (0, "1\n")
 
 
 def test_upstream_cannot_leave_the_namespace_of_a_flag(cli: Cli, server: str) -> None:

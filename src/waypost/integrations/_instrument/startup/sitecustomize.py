@@ -28,21 +28,35 @@ def _run_next():
 
 def _instrument():
     # type: () -> None
-    try:
+    try:  # An older Python may have Waypost 1.1, which still works.
         from waypost.integrations._instrument.program import instrument_program
 
         instrument_program()
     except Exception as error:
-        is_absent = getattr(error, "name", "") == "waypost"
-        if is_absent and os.environ.get("_WAYPOST_OPTIONAL"):
-            return  # The program calls no service by name.
-        if os.environ.get("_WAYPOST_WARNED") != sys.executable:
-            os.environ["_WAYPOST_WARNED"] = sys.executable  # Workers do not repeat the warning.
-            sys.stderr.write(
-                "waypost: %s cannot load Waypost (%s), so it runs without hooks and can call "
-                "services only through upstreams. For calls by name, install Waypost for it, "
-                "with Python 3.11 or later.\n" % (sys.executable, error)
-            )
+        _report(error)
+
+
+def _report(error):
+    # type: (Exception) -> None
+    is_too_old = sys.version_info < (3, 15)
+    is_absent = is_too_old or getattr(error, "name", "") == "waypost"
+    if is_absent and os.environ.get("_WAYPOST_OPTIONAL"):
+        return  # The program calls no service by name.
+    if os.environ.get("_WAYPOST_WARNED") == sys.executable:
+        return
+    os.environ["_WAYPOST_WARNED"] = sys.executable  # Workers do not repeat the warning.
+
+    if is_too_old:
+        sys.stderr.write(
+            "waypost: Calls by name and hooks need Python 3.15, so %s (Python %d.%d) can call "
+            "services only through upstreams.\n" % ((sys.executable,) + sys.version_info[:2])  # noqa: RUF005
+        )
+    else:
+        sys.stderr.write(
+            "waypost: %s cannot load Waypost (%s), so it runs without hooks and can call services "
+            "only through upstreams. For calls by name, install Waypost for it.\n"
+            % (sys.executable, error)
+        )
 
 
 if __name__ == "sitecustomize":
