@@ -9,7 +9,9 @@ program either uses those in its code, or gets them from a *patch*, which change
    which subclasses ``BalancedCall``. For httpx, that is ``_transports`` and then ``_call``.
 3. A ``_server_patch``, or a module in ``_servers``, adds the hooks to the server's application.
 
-Nothing is imported here, because each module needs its own library.
+Nothing is imported here, because each module needs its own library. A library's package imports
+its public names lazily, because ``waypost run`` imports the package for its patch, and most
+processes never need the adapter.
 """
 
 __all__: list[str] = []

@@ -16,12 +16,11 @@ The patches follow these rules:
 """
 
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from waypost.integrations._patches import UnsupportedVersionError
-
-if TYPE_CHECKING:
-    from waypost._calls.balancer import Balancer
+lazy from waypost._calls.balancer import Balancer
+lazy from waypost._calls.router import candidates_of
 
 POOLS: Final = "waypost_pools"
 
@@ -33,16 +32,12 @@ def is_service(host: str | None) -> bool:
     if not name.endswith(".waypost"):
         return False
 
-    from waypost._calls.router import candidates_of
-
     return bool(candidates_of(name))
 
 
 @cache
 def balancer_for(registry: Any) -> Balancer:
     """Return the balancer that all patched libraries share."""
-    from waypost._calls.balancer import Balancer
-
     return Balancer(registry, services=())
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from waypost._client.settings.variables import NO_PATCH_VARIABLE
 from waypost._installation import RestartNeededError
+lazy from waypost._os.safe_logging import SafeLogger
 
 CLIENT_PATCHES: Final[dict[str, str]] = {
     "aiohttp": "aiohttp._client_patch",
@@ -92,9 +93,6 @@ def library_of(module: str) -> str:
 
 
 def warn(message: str) -> None:
-    """Log a warning. Most processes never do, so the logger is imported only now."""
-    from waypost._os.safe_logging import SafeLogger
-
     SafeLogger("waypost.integrations").warning(message)
 
 

@@ -8,20 +8,19 @@ Example::
 import inspect
 import sys
 import types
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Unpack, cast
 
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.lifespan import follow_lifespan
 from waypost._lifecycle.middleware import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
 from waypost.integrations._servers.declared import AppHook, declare
+lazy from waypost.integrations._servers.sanic import add_listeners, methods_for
 
 __all__ = ["HookOptions", "registered"]
 
-_App = TypeVar("_App")
 
-
-def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
+def registered[App](app: App, name: str, **options: Unpack[HookOptions]) -> App:
     """Register an ASGI application while its server is running.
 
     The hook patches the server, which then states its address. Any other server needs ``port``. All
@@ -55,11 +54,9 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
 
     # Only an object whose class has ``async def __call__`` can be modified in place.
     if not inspect.iscoroutinefunction(type(app).__call__):
-        return cast("_App", _HookedFunction(app, hook))
+        return cast("App", _HookedFunction(app, hook))
 
     if _is_sanic(app):
-        from waypost.integrations._servers.sanic import add_listeners
-
         add_listeners(app, hook)
     _hook_object(app, hook)
     return app
@@ -115,8 +112,6 @@ def _hook_object(app: object, hook: AppHook) -> None:
         "_waypost_hooks": (hook, *getattr(base, "_waypost_hooks", ())),
     }
     if _is_sanic(app):
-        from waypost.integrations._servers.sanic import methods_for
-
         members |= methods_for(base, hook)
     _override(app, members)
 

@@ -8,7 +8,7 @@ Example::
 import inspect
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Unpack, cast
 
 from waypost._lifecycle.hook import hooks_in
 from waypost._lifecycle.middleware import MeasuredWsgi, is_callable_with
@@ -17,10 +17,8 @@ from waypost.integrations._servers.declared import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
 
-_App = TypeVar("_App")
 
-
-def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
+def registered[App](app: App, name: str, **options: Unpack[HookOptions]) -> App:
     """Register a WSGI application while its server is running.
 
     Waypost finds the address of a server that it supports, such as uWSGI, Waitress, Granian and the
@@ -61,7 +59,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() need the original Flask object.
         flask.wsgi_app = _HookedWsgi(flask.wsgi_app, hook)
         return app
-    return cast("_App", _HookedWsgi(app, hook))
+    return cast("App", _HookedWsgi(app, hook))
 
 
 class _HookedWsgi(MeasuredWsgi):

@@ -52,4 +52,4 @@ def test_warning_for_an_old_library_has_the_upgrade_command() -> None:
         "import aiohttp, waypost; aiohttp.__version__ = '3.13.2'; waypost.instrument()"
     )
 
-    assert 'pip install "aiohttp>=3.14.1"' in warning
+    assert 'pip install "aiohttp>=3.14.4"' in warning

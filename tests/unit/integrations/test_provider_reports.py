@@ -310,7 +310,6 @@ async def grpc_provider(
 async def test_grpc_server_reports_its_calls(
     style: str, has_interceptor: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``.ci/full floors`` runs this with grpcio 1.49.1, whose asyncio ``code()`` is a number."""
     methods = grpc_methods(style, received := list[bytes]())
     async with (
         provider_reports() as reports,

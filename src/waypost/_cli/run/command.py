@@ -14,7 +14,8 @@ from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
 
 import click
 from msgspec.structs import replace
@@ -25,11 +26,16 @@ from waypost._cli.run.launch import prepare_launch, variables_from_file, variabl
 from waypost._cli.run.process import Invocation, run_program
 from waypost._cli.run_options import HELP_GROUPS, given_flags, program_options, validated_flags
 from waypost.errors import Invalid
-
-if TYPE_CHECKING:
-    from waypost._application.local_programs import LocalProgram
-    from waypost._application.programs import FileProgram
-    from waypost._cli.run.one_off import Surroundings
+lazy from waypost._application import environments
+lazy from waypost._application.files import read_program
+lazy from waypost._application.local_programs import LocalProgram, on_this_machine, port_in_table
+lazy from waypost._application.programs import FileProgram
+lazy from waypost._cli.run.one_off import Surroundings, is_offered_by_replica, run_one_off
+lazy from waypost._client.settings.namespace import chosen_namespace
+lazy from waypost._net.free_ports import free_ports
+lazy from waypost._supervisor.runs import Recorder
+lazy from waypost._supervisor.standing import may_start
+lazy from waypost._supervisor.supervisor import check_in_child
 
 
 class _CommandWithProgram(GroupedCommand):
@@ -104,8 +110,6 @@ def run(
     flags = given_flags(parameters)
 
     if one_off:
-        from waypost._cli.run.one_off import run_one_off
-
         return run_one_off(written.name, partial(_prepare_one_off, written, flags, connection))
 
     if confirmation is not None and not _may_start(written, confirmation, server):
@@ -123,10 +127,6 @@ def run(
 
 def _read_program(file: Path, name: str, namespace: str | None) -> FileProgram:
     """Return a program of a file, in the environment (such as staging) that --namespace selects."""
-    from waypost._application import environments
-    from waypost._application.files import read_program
-    from waypost._client.settings.namespace import chosen_namespace
-
     program = read_program(file, name)
     if program.namespace and namespace is None:
         # $WAYPOST_NAMESPACE does not select an environment. If it names another namespace than the
@@ -138,11 +138,6 @@ def _read_program(file: Path, name: str, namespace: str | None) -> FileProgram:
 
 def _may_start(program: FileProgram, confirmation: Path, server: str) -> bool:
     """Wait until a deployed program may start. Return False to end this command."""
-    import asyncio
-
-    from waypost._supervisor.standing import may_start
-    from waypost._supervisor.supervisor import check_in_child
-
     is_job = program.kind == "job"
     return check_in_child(lambda: asyncio.run(may_start(confirmation, server, is_job=is_job)))
 
@@ -198,8 +193,6 @@ def _recording_errors(
         yield
     except Exception:
         if program.kind != "service":
-            from waypost._supervisor.runs import Recorder
-
             Recorder(program.name, program.kind, options, confirmation=confirmation).record_error()
         raise
 
@@ -208,8 +201,6 @@ def _prepare_one_off(
     written: FileProgram, flags: OptionValues, connection: Mapping[str, Any]
 ) -> Surroundings:
     """Prepare the variables and the upstreams of a program for a command of ``waypost exec``."""
-    from waypost._cli.run.one_off import Surroundings
-
     program = replace(_on_this_machine(written, flags), command=())
     options = {**program.options, **connection}
 
@@ -226,8 +217,6 @@ def _upstreams_to_open(program: LocalProgram) -> list[str]:
     An upstream such as "db:5432" has a fixed port. If the program is running on this machine, its
     proxy already listens on that port, and the command calls through that proxy.
     """
-    from waypost._cli.run.one_off import is_offered_by_replica
-
     fixed_ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
     open_ports = [port for port in fixed_ports if is_offered_by_replica(port)]
 
@@ -240,8 +229,6 @@ def _upstreams_to_open(program: LocalProgram) -> list[str]:
 
 def _on_this_machine(written: FileProgram, flags: OptionValues) -> LocalProgram:
     """Fill in a program's variables. A service also gets ``$PORT``, and must listen there."""
-    from waypost._application.local_programs import on_this_machine
-
     if written.kind != "service":
         return on_this_machine(written, os.environ, flags)
 
@@ -257,14 +244,10 @@ def _on_this_machine(written: FileProgram, flags: OptionValues) -> LocalProgram:
 
 def _port_of(service: FileProgram, flags: OptionValues) -> str:
     """Return the first of these: ``--port``, the file's ``port``, ``$PORT``, or a free port."""
-    from waypost._application.local_programs import port_in_table
-
     if flags.get("port"):
         return str(flags["port"])
     if port_in_file := port_in_table(service, os.environ):
         return port_in_file
-
-    from waypost._net.free_ports import free_ports
 
     return os.environ.get("PORT") or str(free_ports(1)[0])
 

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -44,9 +44,7 @@ from waypost._proxy.outbound.upstreams import (
     open_in_variable,
 )
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
-
-if TYPE_CHECKING:
-    from waypost._application.local_programs import LocalProgram
+lazy from waypost._application.local_programs import LocalProgram
 
 _VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""

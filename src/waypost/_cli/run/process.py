@@ -13,7 +13,7 @@ Any time before a child's start prolongs every restart, so the child starts firs
 3. ``_run_event_loop`` runs the follower.
 4. ``_end_like_program`` turns the follower's result into the exit of this process.
 
-The imports for the later steps are therefore inside the functions, after the call of ``_fork``.
+The imports for the later steps are therefore lazy, and are first used after the call of ``_fork``.
 """
 
 import os
@@ -24,7 +24,9 @@ from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+lazy import asyncio
+lazy from concurrent.futures import Future
 
 from waypost._application.options import for_program_in_file, value_of
 from waypost._cli.options import is_given
@@ -43,19 +45,29 @@ from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
 from waypost._lifecycle.sockets import open_ready_port
 from waypost._supervisor.supervisor import die_of, fork_supervisor
 from waypost.integrations._instrument.program import RUN_VARIABLE
+lazy from waypost._application.local_programs import LocalProgram, port_in_table
+lazy from waypost._cli.run.provider import RunCommand
+lazy from waypost._cli.stderr_log import log_events, log_warnings
+lazy from waypost._lifecycle.claim import Claim
+lazy from waypost._protocol.native.standing import FailedStart
+lazy from waypost._supervisor.child import (
+    DESCENDANTS_S,
+    Program,
+    Start,
+    follow_program,
+    follow_unregistered,
+    report_failed_start,
+    unguarded,
+)
+lazy from waypost._supervisor.mtls import ProtectedServer
+lazy from waypost._supervisor.program_server import ProgramServer
+lazy from waypost._supervisor.runs import Recorder, seconds_until_next_run
+lazy from waypost._supervisor.standing import StandingGuard, lost_paths, send_failed_start
 
-if TYPE_CHECKING:
-    from concurrent.futures import Future
-
-    from waypost._application.local_programs import LocalProgram
-    from waypost._supervisor.child import Program, Start
-    from waypost._supervisor.program_server import ProgramServer
-    from waypost._supervisor.standing import StandingGuard
-
-    _Outcome = Program | OSError | int
-    """The ended program, the error that kept it from starting, or an exit code to use instead."""
-    _Follower = Coroutine[Any, Any, _Outcome]
-    """A coroutine that forwards signals to a program, and returns when the program has ended."""
+# The ended program, the error that kept it from starting, or an exit code to use instead.
+type _Outcome = Program | OSError | int
+# Forwards signals to a program, and returns when the program has ended.
+type _Follower = Coroutine[Any, Any, _Outcome]
 
 
 class Invocation(NamedTuple):
@@ -122,8 +134,6 @@ def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], list(command), {**os.environ, **env})
     except OSError as error:
-        from waypost._supervisor.child import report_failed_start
-
         return report_failed_start(command[0], error)
 
 
@@ -134,15 +144,10 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> _Follower:
     """Start a program that is not an instance. The runs of a file's worker or job are recorded."""
     attach = _fork(invocation, launch, launch.upstream_sockets)
 
-    from waypost._cli.stderr_log import log_events
-    from waypost._supervisor.child import follow_unregistered, unguarded
-
     log_events()
     file_entry = invocation.file_entry
     if file_entry is None:
         return follow_unregistered(attach, invocation.stop_signal)
-
-    from waypost._supervisor.runs import Recorder, seconds_until_next_run
 
     guard = _guard_of(invocation)
     # The recorder needs to know when the job's next run is due. Only a deployed job has a timer.
@@ -181,10 +186,6 @@ def _start_registered(
     own_sockets = filter(None, (*launch.upstream_sockets, listener, ready_socket))
     attach = _fork(invocation, launch._replace(env=env), own_sockets)
 
-    from waypost._cli.run.provider import RunCommand
-    from waypost._lifecycle.claim import Claim
-    from waypost._supervisor.child import unguarded
-
     server = _server_of(invocation, settings, listener, address)
     guard = _guard_of(invocation)
     if guard is not None:
@@ -198,16 +199,11 @@ def _start_registered(
         if invocation.confirmation is None or not command.has_failed_to_start:
             return outcome
 
-        from waypost._protocol.native.standing import FailedStart
-        from waypost._supervisor import child, standing
-
         if isinstance(outcome, OSError):
-            outcome = child.report_failed_start(launch.command[0], outcome)
+            outcome = report_failed_start(launch.command[0], outcome)
         exit_code = outcome if isinstance(outcome, int) else outcome.exit_code
         failure = FailedStart(settings.get("id"), exit_code)
-        await standing.send_failed_start(
-            invocation.confirmation, invocation.options["server"], failure
-        )
+        await send_failed_start(invocation.confirmation, invocation.options["server"], failure)
         return outcome
 
     return follow()
@@ -229,8 +225,6 @@ def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.s
 
     supervisor = fork_supervisor(launch.command, launch.env, launch.directory, own_sockets)
 
-    from waypost._supervisor.child import DESCENDANTS_S, follow_program
-
     # A stop also waits for the program's child processes, such as a server behind a shell script.
     # For a program of a file, its setting "drain" limits that wait, so no other limit applies.
     descendants_s = DESCENDANTS_S if invocation.file_entry is None else None
@@ -247,8 +241,6 @@ def _server_of(
 
     ``listener`` and ``address`` belong to the channel on which the program's hooks report.
     """
-    from waypost._supervisor.program_server import ProgramServer
-
     file_entry = invocation.file_entry
     options = invocation.options
     load_from = options.get("load_from", "")
@@ -256,8 +248,6 @@ def _server_of(
     if "mtls" not in options:
         server = ProgramServer(settings, listener, address.secret, load_from)
     else:
-        from waypost._supervisor.mtls import ProtectedServer
-
         server = ProtectedServer(
             settings,
             listener,
@@ -271,8 +261,6 @@ def _server_of(
         )
 
     if file_entry is not None and not is_given("port"):
-        from waypost._application.local_programs import port_in_table
-
         # The server's error messages name the setting that has chosen the port.
         server.port_source = "port" if port_in_table(file_entry, os.environ) else "$PORT"
     return server
@@ -288,8 +276,6 @@ def _guard_of(invocation: Invocation) -> StandingGuard | None:
     if file_entry is None or not invocation.is_deployed or file_entry.kind == "job":
         return None
 
-    from waypost._supervisor.standing import StandingGuard, lost_paths
-
     assert invocation.confirmation is not None
     paths = *file_entry.table.volumes, *file_entry.table.temporary
     find_lost = partial(lost_paths, file_entry.file.absolute().parent, paths)
@@ -302,10 +288,6 @@ def _guard_of(invocation: Invocation) -> StandingGuard | None:
 
 def _run_event_loop(invocation: Invocation, launch: Launch, follower: _Follower) -> _Outcome:
     """Run ``follower`` until the program ends. Meanwhile, serve the upstreams, if there are any."""
-    import asyncio
-
-    from waypost._cli.stderr_log import log_warnings
-
     log_warnings(str if invocation.file_entry is None else for_program_in_file)
     if not launch.upstreams:
         return asyncio.run(follower)
@@ -325,8 +307,6 @@ def _caller_name(invocation: Invocation, launch: Launch) -> str:
 
 async def _follow_beside_proxy(proxy_ended: Future[None], follower: _Follower) -> _Outcome:
     """Follow the program. If its proxy fails, drain and stop it, because it can make no calls."""
-    import asyncio
-
     loop = asyncio.get_running_loop()
 
     def stop(_: object) -> None:
@@ -339,8 +319,6 @@ async def _follow_beside_proxy(proxy_ended: Future[None], follower: _Follower) -
 
 def _end_like_program(outcome: _Outcome, launch: Launch) -> int:
     """Return the exit code for this process, or die of the signal that killed the program."""
-    from waypost._supervisor.child import report_failed_start
-
     if isinstance(outcome, OSError):
         return report_failed_start(launch.command[0], outcome)
     if isinstance(outcome, int):

@@ -11,6 +11,10 @@ from waypost._cli.run_options import program_options, validated_flags
 from waypost._lifecycle.settings import InstanceSettings, given, read_variables
 from waypost._os.concealed import conceal, reveal
 from waypost._protocol.access.connection_string import is_static, parse_connection_string
+lazy from waypost._cli.client_commands import run
+lazy from waypost._cli.run.provider import RegisterCommand
+lazy from waypost._cli.stderr_log import log_warnings
+lazy from waypost._lifecycle.sockets import open_ready_port
 
 
 @click.command()
@@ -30,11 +34,6 @@ def register(name: str, server: str, namespace: str | None, **flags: Any) -> int
     Exit codes: 0 stopped and deregistered, 3 registry unavailable,
     4 request rejected or id taken over by another instance.
     """
-    from waypost._cli.client_commands import run
-    from waypost._cli.run.provider import RegisterCommand
-    from waypost._cli.stderr_log import log_warnings
-    from waypost._lifecycle.sockets import open_ready_port
-
     options = validated_flags(flags, has_name=True)
     settings = settings_of(name, {**options, "server": server, "namespace": namespace})
     # The service's process keeps running after this command, so a stop has nothing to wait for.

@@ -8,13 +8,13 @@ library. It must not import ``ssl`` or ``asyncio``, start a thread or open a con
 """
 
 from collections.abc import KeysView
-from typing import TYPE_CHECKING, Any, Unpack
+from typing import Any, Unpack
 
 from waypost.integrations._patches import CLIENT_PATCHES, automatic, install_on_import, warn
 from waypost.integrations._servers import patch_servers
-
-if TYPE_CHECKING:
-    from waypost.integrations._options import HookOptions
+lazy from waypost._lifecycle.observer import stop_signal
+lazy from waypost.integrations._options import HookOptions, conceal_registry, validate_hook_options
+lazy from waypost.model import validate_service
 
 _name: str | None = None
 """The first service name that was passed. A later call cannot change it."""
@@ -39,9 +39,6 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
         TypeError: An option is unknown, or needs a name.
     """
     if name is not None or options:
-        from waypost.integrations._options import conceal_registry, validate_hook_options
-        from waypost.model import validate_service
-
         conceal_registry(options)
         validate_hook_options(options)
         if name is not None:
@@ -53,8 +50,6 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
     install_patches(name, set_options)
 
     if name is not None:
-        from waypost._lifecycle.observer import stop_signal
-
         stop_signal.prepare()  # The server may run on another thread.
         install_on_import("multiprocessing.process", "_instrument.spawned_workers", _name)
 

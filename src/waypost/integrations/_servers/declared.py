@@ -30,6 +30,7 @@ from waypost.integrations._servers.hooking import (
     leave_async,
     running_loop,
 )
+lazy from waypost.integrations._servers.uwsgi import closes_without_notice, observe_uwsgi
 
 _UNKNOWN_LIBRARY: Final = ""
 """The name that an observer reports for the library of a server that has no patch."""
@@ -87,8 +88,6 @@ class AppHook(Hook):
 
         uwsgi = running_uwsgi()
         if uwsgi:
-            from waypost.integrations._servers.uwsgi import closes_without_notice, observe_uwsgi
-
             self.must_announce_close = closes_without_notice(uwsgi)
             observe_uwsgi(uwsgi, self)
             return

@@ -14,6 +14,8 @@ from functools import partial, wraps
 from typing import Any
 
 from waypost.integrations._client_patches import balancer_for, is_service
+lazy from waypost._calls.balancer import router_of
+lazy from waypost.integrations._urllib.call import open_by_name
 
 
 def install(module: Any, registry: Any) -> None:
@@ -33,8 +35,6 @@ def install(module: Any, registry: Any) -> None:
 
     def balance(handler: Any, http_class: Any, request: Any, options: dict[str, Any]) -> Any:
         """Send a request to the instances of its service, and return the response."""
-        from waypost._calls.balancer import router_of
-        from waypost.integrations._urllib.call import open_by_name
 
         def send(attempt: Any, uses_tls: bool) -> Any:
             # An "https" URL always uses TLS, so only an "http" URL can have the wrong handler.

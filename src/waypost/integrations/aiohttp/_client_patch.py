@@ -4,14 +4,13 @@ A request takes so little CPU time that each additional coroutine would add abou
 functions here therefore return their awaitables.
 """
 
-import asyncio
 import inspect
-import sys
 from functools import cache, wraps
 from types import MethodType
 from typing import Any
 
 from waypost.integrations._client_patches import balancer_for, is_service, require
+lazy from waypost.integrations.aiohttp._adapter import balanced
 
 
 def install(module: Any, registry: Any) -> None:
@@ -20,7 +19,7 @@ def install(module: Any, registry: Any) -> None:
     One patch adds the middleware to each request. The other makes the usual case faster, in which
     the request has no other middleware.
     """
-    require(module, (3, 14, 1))
+    require(module, (3, 14, 4))
     session_class = module.ClientSession
     if "_middlewares" not in session_class.ATTRS:
         raise AttributeError("ClientSession has no attribute '_middlewares'")
@@ -54,8 +53,6 @@ def _sender(registry: Any) -> Any:
     @cache
     def adapter() -> Any:
         """Create the adapter when the first request to a service needs it."""
-        from waypost.integrations.aiohttp._adapter import balanced
-
         return balanced(balancer_for(registry))
 
     def send(handler: Any, request: Any) -> Any:
@@ -97,8 +94,5 @@ def _adding_middleware(original_request: Any, only_ours: tuple[Any]) -> Any:
         return original_request(self, method, str_or_url, **options)
 
     # ``mock.patch`` must still replace the method with an ``AsyncMock``.
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(request)
-    else:
-        vars(request)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    inspect.markcoroutinefunction(request)
     return request

@@ -1,16 +1,15 @@
 """The hook for aiohttp applications."""
 
-from typing import TYPE_CHECKING, TypeVar, Unpack
+from typing import Unpack
+
+lazy from aiohttp import web
 
 from waypost.integrations._options import HookOptions, conceal_registry
-
-if TYPE_CHECKING:
-    from aiohttp import web
-
-_App = TypeVar("_App", bound="web.Application")
+lazy from waypost.integrations._servers.declared import declare
+lazy from waypost.integrations.aiohttp._server_patch import measure
 
 
-def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
+def registered[App: web.Application](app: App, name: str, **options: Unpack[HookOptions]) -> App:
     """Register an aiohttp application while its server is running.
 
     The host and port are detected automatically, and all gunicorn workers share one instance. On
@@ -29,10 +28,6 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
         Invalid: The service name is malformed, or ``drain`` or ``linger`` is negative.
         TypeError: An option is unknown.
     """
-    # Import the server's modules lazily, because most users of this package are clients.
-    from waypost.integrations._servers.declared import declare
-    from waypost.integrations.aiohttp._server_patch import measure
-
     conceal_registry(options)
     measure(app, declare(name, options))
     return app

@@ -5,14 +5,7 @@ Example::
     app = waypost.celery.registered(app, "mailer")
 """
 
-from typing import TYPE_CHECKING
-
-from waypost.integrations._lazy_names import lazy_names
+lazy from waypost.integrations._options import HookOptions
+lazy from waypost.integrations.celery._hook import registered
 
 __all__ = ["HookOptions", "registered"]
-
-if TYPE_CHECKING:
-    from waypost.integrations._options import HookOptions
-    from waypost.integrations.celery._hook import registered
-else:
-    __getattr__ = lazy_names(__name__, registered="._hook", HookOptions=".._options")

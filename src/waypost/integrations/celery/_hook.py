@@ -1,15 +1,13 @@
 """The function that adds a hook to a Celery application."""
 
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from waypost._lifecycle.hook import Hook
 from waypost.integrations._options import HookOptions, conceal_registry, effective_options
 from waypost.integrations.celery._server_patch import add_hook
 
-_App = TypeVar("_App")
 
-
-def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
+def registered[App](app: App, name: str, **options: Unpack[HookOptions]) -> App:
     """Register each worker of a Celery application while it is consuming tasks.
 
     A worker's queues are added to its tags, and ``meta["celery"]`` holds its node name. Processes

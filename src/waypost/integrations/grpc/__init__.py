@@ -10,23 +10,9 @@ gRPC for Python does not support custom balancers, so these channels keep a subc
 instance. Unary calls can be retried, whereas a stream stays on the instance where it started.
 """
 
-from typing import TYPE_CHECKING
-
-from waypost.integrations._lazy_names import lazy_names
+lazy from waypost.integrations._options import ServeOptions
+lazy from waypost.integrations.grpc import aio
+lazy from waypost.integrations.grpc._sync_channel import channel
+lazy from waypost.integrations.grpc._sync_server import LoadInterceptor, serve
 
 __all__ = ["LoadInterceptor", "ServeOptions", "aio", "channel", "serve"]
-
-if TYPE_CHECKING:
-    from waypost.integrations._options import ServeOptions
-    from waypost.integrations.grpc import aio
-    from waypost.integrations.grpc._sync_channel import channel
-    from waypost.integrations.grpc._sync_server import LoadInterceptor, serve
-else:
-    __getattr__ = lazy_names(
-        __name__,
-        ServeOptions=".._options",
-        channel="._sync_channel",
-        LoadInterceptor="._sync_server",
-        serve="._sync_server",
-        aio=".aio",
-    )

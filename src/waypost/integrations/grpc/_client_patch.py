@@ -6,7 +6,13 @@ of those functions call the constructors. A channel that already exists keeps us
 
 from typing import Any, Final
 
+lazy import grpc
+
 from waypost.integrations._client_patches import balancer_for, is_service
+lazy from waypost._protocol.calls.call_target import TARGET_HEADER
+lazy from waypost.integrations.grpc._internals import expose_interceptors
+lazy from waypost.integrations.grpc._sync_channel import SyncChannel
+lazy from waypost.integrations.grpc.aio import _AioChannel  # pyright: ignore[reportPrivateUsage]
 
 _PARAMETERS: Final = "target", "options", "credentials", "compression", "interceptors"
 """The parameters of an asyncio ``Channel``. A blocking one lacks ``interceptors``."""
@@ -45,18 +51,10 @@ def _is_for_instance(options: Any) -> bool:
     The host of an instance may end in ".waypost" too, but must not be balanced again. Waypost marks
     its own channels in their user agent.
     """
-    from waypost._protocol.calls.call_target import TARGET_HEADER
-
     return TARGET_HEADER in str(dict(options).get("grpc.secondary_user_agent"))
 
 
 def _channel(module: Any, name: str, registry: Any, settings: dict[str, Any]) -> Any:
-    import grpc
-
-    from waypost.integrations.grpc._internals import expose_interceptors
-    from waypost.integrations.grpc._sync_channel import SyncChannel
-    from waypost.integrations.grpc.aio import _AioChannel  # pyright: ignore[reportPrivateUsage]
-
     api: Any = grpc
     if settings["credentials"] is not None:
         settings["credentials"] = api.ChannelCredentials(settings["credentials"])

@@ -45,15 +45,7 @@ _ERRORS_TAG: Final = 0x39
 
 _DEADLINE_S_MAX: Final = 1e12
 """A synchronous server reports a missing deadline as a time beyond any that a call can state."""
-_FAILED_CODES: Final = [code for code in grpc.StatusCode if code is not grpc.StatusCode.OK]
-_FAILURES: Final[dict[object, str]] = {
-    **{code: code.name for code in _FAILED_CODES},
-    **{code.value[0]: code.name for code in _FAILED_CODES},
-}
-"""The name of each status except OK, keyed by its enum member and by its number.
-
-In grpcio 1.49, ``context.code()`` of an asyncio server returns the number.
-"""
+_FAILURES: Final = {code: code.name for code in grpc.StatusCode if code is not grpc.StatusCode.OK}
 
 _TARGET_PREFIX: Final = f"{TARGET_HEADER}/"
 """The text in a user agent that precedes the target of the call."""

@@ -15,6 +15,7 @@ from typing import Any
 
 from waypost.integrations._patches import automatic
 from waypost.integrations._servers.hooking import ObservedRun, running_loop, wrap
+lazy from waypost.integrations.grpc._server_hook import add_hook, address_of
 
 
 def install(_module: Any) -> None:
@@ -45,8 +46,6 @@ def _starting(server: Any, *, is_async: bool) -> Generator[None]:
     if not can_register or hasattr(server, "waypost_has_hook"):
         yield
         return
-
-    from waypost.integrations.grpc._server_hook import add_hook, address_of
 
     observed = ObservedRun("grpcio", server, partial(add_hook, is_async=is_async))
     server._waypost_observed = observed

@@ -27,6 +27,8 @@ from waypost._lifecycle.stop_signal import StopSignal
 from waypost._os.threads import start_thread
 from waypost.integrations._patches import automatic
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
+lazy from waypost._lifecycle.election import EmbeddedRegistrar
+lazy from waypost._lifecycle.workers import SoleWorker
 
 _announcement: Final = ExitStack()
 """Holds the current announcement of the server's addresses to ``waypost run``."""
@@ -110,9 +112,6 @@ def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
 
 def _register_in_master(arbiter: Any, settings: list[InstanceSettings]) -> None:
     """Make the master register the instances, and drain them before it stops."""
-    from waypost._lifecycle.election import EmbeddedRegistrar
-    from waypost._lifecycle.workers import SoleWorker
-
     # ``SoleWorker`` means that no other process competes to register the instance.
     registrars = {
         hook_key(instance.name): EmbeddedRegistrar.start(instance, SoleWorker())

@@ -17,6 +17,9 @@ from waypost.integrations._client_patches import (
     require,
     with_method,
 )
+lazy from waypost.integrations._library_changes import warn_of_missing
+lazy from waypost.integrations.httpx._deferred_context import DeferredContext
+lazy from waypost.integrations.httpx._transports import transport_over
 
 _POOL_OPTIONS: Final = "http1", "http2", "uds", "local_address", "retries", "socket_options"
 _POOL_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive_expiry"
@@ -73,8 +76,6 @@ def _deferring_certificates(original: Any, module: Any) -> Any:
     def call(method: Any, url: Any, **options: Any) -> Any:
         is_default = options.get("verify", True) is True and not options.get("cert")
         if is_default and ".waypost" in str(url).lower() and is_service(module.URL(url).host):
-            from waypost.integrations.httpx._deferred_context import DeferredContext
-
             create = partial(module.create_ssl_context, trust_env=options.get("trust_env", True))
             options["verify"] = DeferredContext(cache(create))
         return original(method, url, **options)
@@ -91,9 +92,6 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
     adapter = transport.__dict__.get(POOLS)
     if adapter or hasattr(transport, "waypost_is_instance"):
         return adapter
-
-    from waypost.integrations._library_changes import warn_of_missing
-    from waypost.integrations.httpx._transports import transport_over
 
     try:
         pool = transport._pool

@@ -20,6 +20,9 @@ from waypost.integrations._client_patches import (
 )
 from waypost.integrations._patches import UnsupportedVersionError
 from waypost.integrations.urllib3._client_patch import require_supported
+lazy from waypost._calls.balancer import router_of
+lazy from waypost._calls.instance_pools import InstancePools
+lazy from waypost.integrations.requests._call import InstanceAdapter, send_by_name
 
 
 def install(module: Any, registry: Any) -> None:
@@ -42,10 +45,6 @@ def install(module: Any, registry: Any) -> None:
         cert: Any = None,
         proxies: Any = None,  # noqa: ARG001
     ) -> Any:
-        from waypost._calls.balancer import router_of
-        from waypost._calls.instance_pools import InstancePools
-        from waypost.integrations.requests._call import InstanceAdapter, send_by_name
-
         pools = adapter.__dict__.get(POOLS)
         if pools is None:
             # Attempts bypass any later patch of ``send``, so a tracer sees each request only once.

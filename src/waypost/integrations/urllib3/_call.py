@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from math import inf
 from threading import get_ident
 from types import NoneType
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 from urllib3 import HTTPConnectionPool, HTTPResponse, Retry, Timeout, exceptions
@@ -31,7 +31,6 @@ from waypost._protocol.calls.call_target import target_of
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
 """The types of request bodies that can be sent again, unlike a file or a generator."""
-_R = TypeVar("_R")
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -147,8 +146,8 @@ for _method in ("read1", "shutdown"):  # Older versions lack these, and callers 
         delattr(_FollowedResponse, _method)
 
 
-class Urllib3Call(SyncCall[_R]):
-    """One balanced call. ``_R`` is the library's response type.
+class Urllib3Call[R](SyncCall[R]):
+    """One balanced call. ``R`` is the library's response type.
 
     A subclass implements ``send``. The subclass for requests also overrides ``raw``, ``cause``,
     ``is_seen_by_retry`` and ``exhausted``, because requests wraps urllib3's responses and errors.
@@ -186,7 +185,7 @@ class Urllib3Call(SyncCall[_R]):
     def is_refusal(self, error: Exception) -> bool:
         return super().is_refusal(self.cause(error))
 
-    def raw(self, response: _R) -> Any:
+    def raw(self, response: R) -> Any:
         """Return the urllib3 response behind the library's response."""
         return response
 
@@ -223,10 +222,10 @@ class Urllib3Call(SyncCall[_R]):
         mark_unsent(error, id(self))
         return error
 
-    def has_open_body(self, response: _R) -> bool:
+    def has_open_body(self, response: R) -> bool:
         return is_open(self.raw(response))
 
-    def follow(self, response: _R, body: OpenBody) -> None:
+    def follow(self, response: R, body: OpenBody) -> None:
         follow(self.raw(response), body)
 
     def prepare(self, endpoint: TrackedEndpoint) -> Any:
@@ -268,9 +267,9 @@ def _split_timeout(timeout: Any) -> tuple[float | None, float | None, float | No
     return resolve(timeout.total), resolve(phases.connect_timeout), phases.read_timeout
 
 
-def run_with_retry(
-    new_call: Callable[[], Urllib3Call[_R]], retries: Retry, method: str, url: str, body: Any
-) -> _R:
+def run_with_retry[R](
+    new_call: Callable[[], Urllib3Call[R]], retries: Retry, method: str, url: str, body: Any
+) -> R:
     """Run balanced calls until ``retries`` accepts the result or is exhausted."""
     position = None
     while True:

@@ -11,6 +11,7 @@ from typing import Any
 
 from waypost.integrations._client_patches import POOLS, balancer_for, is_service, require
 from waypost.integrations._patches import UnsupportedVersionError
+lazy from waypost.integrations.urllib3._patched_pool import open_by_name
 
 
 def require_supported(module: Any) -> None:
@@ -39,8 +40,6 @@ def install(module: Any, registry: Any) -> None:
         # ``self.pool`` is None once the pool is closed. urllib3 then raises its own error.
         if not is_service(self.host) or hasattr(self, "waypost_is_instance") or self.pool is None:
             return original_urlopen(self, *arguments, **options)
-        from waypost.integrations.urllib3._patched_pool import open_by_name
-
         return open_by_name(self, balancer_for(registry), original_urlopen, arguments, options)
 
     @wraps(original_close)
