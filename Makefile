@@ -1,4 +1,4 @@
-# Each target creates .venv if necessary. Unless its description says more, it needs only Python 3.11
+# Each target creates .venv if necessary. Unless its description says more, it needs only Python 3.15
 # or later and pip.
 
 PYTHON ?= python3
@@ -30,7 +30,7 @@ help:  ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 $(VENV)/.made:
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Waypost needs Python 3.11 or later; set PYTHON=python3.x")'
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15) and "Waypost needs Python 3.15 or later. Install it, and run make with PYTHON=python3.15.")'
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --constraint $(LOCK) pip
 	@touch $@
@@ -46,10 +46,6 @@ $(VENV)/.demo: $(VENV)/.made pyproject.toml $(LOCK)
 $(VENV)/.tests: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --no-compile --editable '.[server]' --group test
 	@touch $(VENV)/.package $@
-
-$(VENV)/.adapters: $(VENV)/.made pyproject.toml $(LOCK)
-	$(INSTALL) --editable '.[server]' --group adapters grpcio pytest
-	@touch $@
 
 $(VENV)/.packaging: $(VENV)/.made pyproject.toml $(LOCK)
 	$(INSTALL) --group packaging
@@ -112,10 +108,8 @@ test-kubernetes: WORKERS = 4
 test-kubernetes: $(STAMP)  ## Test on a disposable cluster (needs TEST_KUBECONFIG, TEST_IMAGE and TEST_GO_IMAGE)
 	$(PYTEST) $(LIGHT) tests/kubernetes
 
-matrix: MATRIX_VENV = $(VENV)/matrix-$(shell $(PYTHON) -c 'import platform; print(platform.python_version())')
-matrix:  ## Run the whole support matrix, and update docs/reference/support.md (PYTHON=python3)
-	$(MAKE) VENV=$(MATRIX_VENV) $(MATRIX_VENV)/.adapters
-	$(MATRIX_VENV)/bin/python -m tests.interop.deploy.matrix --record $(ONLY)
+matrix: $(VENV)/.dev  ## Run the whole support matrix, and update docs/reference/support.md
+	$(BIN)/python -m tests.interop.deploy.matrix --record $(ONLY)
 
 prove: $(STAMP) $(VENV)/.shop  ## Search for rare bugs (MINUTES=60, plus over an hour of long tests)
 	$(SEEDED) -m tests.prove --minutes $(MINUTES)
@@ -144,7 +138,7 @@ dist: $(VENV)/.packaging  ## Build the sdist and the wheel in dist/, and test th
 	$(BIN)/python -m tests.dist
 
 # uv resolves for all platforms and Python versions together. The result needs only pip.
-COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --no-annotate \
+COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.15 --no-annotate \
 	--custom-compile-command 'make lock' $(UPGRADE) pyproject.toml
 lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
 	$(COMPILE) examples/shop/requirements.txt --all-extras --group dev --group xds-decoder --group docs --group packaging --output-file $(LOCK)

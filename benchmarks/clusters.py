@@ -15,12 +15,11 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from benchmarks.servers import PYTHON
 from waypost._net.free_ports import free_ports
 
-C = TypeVar("C", bound="Cluster")
 NAMES = ("a", "b", "c")
 START_S = 30.0
 """The time limit for a server to start, with a wide margin for a busy machine."""
@@ -160,7 +159,7 @@ def etcd_cluster(program: str = "etcd") -> Iterator[EtcdCluster]:
 
 
 @contextlib.contextmanager
-def _running(cluster: C) -> Iterator[C]:
+def _running[C: Cluster](cluster: C) -> Iterator[C]:
     try:
         for name in NAMES:
             cluster.start(name)

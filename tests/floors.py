@@ -27,12 +27,6 @@ EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
 """The base install must work beside these, without replacing them or their dependencies."""
 PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
-WATCHDOG = ("-o", "faulthandler_timeout=600", "-o", "faulthandler_exit_on_timeout=true")
-"""Exits the process if a test hangs in native code.
-
-pytest-timeout cannot interrupt code that holds the GIL, and grpcio 1.49.1 has hung in such code.
-The limit is well above the tests' own timeouts.
-"""
 TEST_TOOLS = (
     "pytest>=9,<9.2",
     "pytest-timeout",
@@ -158,7 +152,7 @@ def installed(python: Path) -> set[str]:
 def check_base_install(python: Path, *options: str) -> None:
     """Run the clients with this Python, and the server with the development environment."""
     names = {package.partition("-")[0] for package in installed(python)}
-    assert not names & {"httptools", "uvloop", "zstandard"}, names
+    assert not names & {"httptools", "uvloop"}, names
     tests = ("-p", "no:schemathesis", "tests/system/processes/test_base_install.py")
     run(sys.executable, *PYTEST, *tests, *options, BASE_PYTHON=str(python))
 
@@ -186,7 +180,7 @@ def check_floors(python: Path, wheel: Path) -> None:
         options = ("-W", "ignore::DeprecationWarning", "--numprocesses", str(stage.workers))
         ignored = (f"--ignore={path}" for path in NEEDS_FRAMEWORKS)
         selection = ("-m", "not prove", "-k", stage.keywords, *ignored)
-        run(python, *PYTEST, *WATCHDOG, *options, *selection, *stage.tests)
+        run(python, *PYTEST, *options, *selection, *stage.tests)
 
 
 def main(directory: Path) -> None:

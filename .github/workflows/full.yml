@@ -14,11 +14,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [system, deployment, interop, older, floors, wine]
+        stage: [system, deployment, interop, floors, wine]
     runs-on: ubuntu-latest
     timeout-minutes: 180
     container:
-      image: python:3.15  # Debian, as root. The script installs the oldest supported CPython itself.
+      image: python:3.15  # Debian, as root.
       options: --privileged --init  # Some tests create network namespaces, or leave orphans to PID 1.
     steps:
       - uses: actions/checkout@v4

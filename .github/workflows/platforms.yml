@@ -1,5 +1,5 @@
-# Runs the gate on the oldest and the newest Python, and 'make test' on the others. Also runs the
-# README's example, the demo and the commands on macOS and Windows, and 'make test-kubernetes' on kind.
+# Runs the gate. Also runs the README's example, the demo and the commands on macOS and Windows,
+# and 'make test-kubernetes' on kind.
 name: Platforms
 
 on:
@@ -17,14 +17,10 @@ concurrency:
 
 jobs:
   gate:
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.15"]
     runs-on: ubuntu-latest
     timeout-minutes: 45
     container:
-      image: python:${{ matrix.python }}  # Debian, as root
+      image: python:3.15  # Debian, as root
       options: --privileged --init  # Some tests create network namespaces, or leave orphans to PID 1.
     steps:
       - uses: actions/checkout@v4
@@ -38,7 +34,6 @@ jobs:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        python: ["3.11", "3.15"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 20
     defaults:
@@ -48,7 +43,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - name: Install
         run: |
           python -m pip install --constraint requirements/dev.txt --upgrade pip
@@ -57,22 +52,14 @@ jobs:
         run: python -m pytest tests/system/platforms
 
   make:
-    strategy:
-      fail-fast: false
-      matrix:
-        include:
-          - {os: ubuntu-latest, python: "3.12", targets: test}
-          - {os: ubuntu-latest, python: "3.13", targets: test}
-          - {os: ubuntu-latest, python: "3.14", targets: test}
-          - {os: macos-latest, python: "3.15", targets: help demo}  # with GNU Make 3.81 and the BSD tools
-    runs-on: ${{ matrix.os }}
+    runs-on: macos-latest  # It has GNU Make 3.81 and the BSD tools.
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
-      - run: make ${{ matrix.targets }}
+          python-version-file: .python-version
+      - run: make help demo
 
   kubernetes:
     runs-on: ubuntu-latest  # It has Docker, Go, kind, kubectl and Helm.
@@ -81,7 +68,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - name: Create the cluster
         run: |
           sudo apt-get update && sudo apt-get install --yes etcd-server

@@ -206,7 +206,9 @@ def _table(
     title: str, size: int, samples: Mapping[str, Mapping[SideKey, list[Sample]]], limits: Figures
 ) -> Table:
     rounds = {
-        library: list(map(_compare, sides[FIXED], sides["Waypost", size], sides["Envoy", size]))
+        library: list(
+            map(_compare, sides[FIXED], sides["Waypost", size], sides["Envoy", size], strict=True)
+        )
         for library, sides in samples.items()
     }
     targets = {f"{row}: Waypost": limit for row, limit in limits.items()}

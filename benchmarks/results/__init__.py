@@ -9,14 +9,15 @@ import datetime
 import logging
 import multiprocessing
 import os
+import platform
 import re
 import subprocess
+import sysconfig
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.against import ROOT
-from benchmarks.results.interpreters import interpreter
 from benchmarks.results.sections import CHART, DOCS, RESULTS, SECTIONS, Pages
 from waypost._os.open_files import raise_files_max
 
@@ -54,7 +55,7 @@ def _measure(name: str, rounds: int | None) -> None:
     rounds = rounds or default_rounds
     conditions = (
         f"Measured on {datetime.datetime.now(datetime.UTC):%Y-%m-%d} at commit {_commit()}, with "
-        f"{os.cpu_count()} cores and {interpreter()}, in {rounds} rounds."
+        f"{os.cpu_count()} cores and {_interpreter()}, in {rounds} rounds."
     )
     pages = measure(rounds)
     for page in pages.keys() & {RESULTS, DOCS}:
@@ -83,3 +84,10 @@ def write(section: str, pages: Pages, root: Path = ROOT) -> None:
             (root / page).write_text(f"{start}\n\n{text}\n\n{end}".join(parts))
         else:
             (root / page).write_text(text)
+
+
+def _interpreter() -> str:
+    """Name the interpreter, with the build option that most affects its speed."""
+    is_optimized = "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "")
+    build = "optimized build" if is_optimized else "built without optimizations"
+    return f"{platform.python_implementation()} {platform.python_version()} ({build})"

@@ -30,9 +30,8 @@ from benchmarks.calls import LIBRARIES, mutual_tls, parts, proxy
 from benchmarks.calls.deployment import Deployment
 from benchmarks.calls.report import Table, format_table
 from benchmarks.deployed import report
-from benchmarks.deployed.servers import Processes, waypost
+from benchmarks.deployed.servers import Processes
 from benchmarks.fleet import CLIENTS, costs
-from benchmarks.results.interpreters import interpreter
 from benchmarks.rounds import OURS, Figures, alternate, format_comparison, format_median
 
 RESULTS, CHART = "benchmarks/RESULTS.md", "benchmarks/deployed.svg"
@@ -79,23 +78,6 @@ def _readmes(english: str, chinese: str) -> Pages:
 def _ratio(results: dict[str, list[Figures]], peer: str, row: str) -> str:
     pairs = zip(results[OURS], results[peer], strict=True)
     return format_median([ours[row] / theirs[row] for ours, theirs in pairs], "{:.2f}".format)
-
-
-def _interpreters(rounds: int) -> Pages:
-    if not (other := os.environ.get("WAYPOST_BENCH_PYTHON")):
-        raise RuntimeError(
-            "There is no interpreter to compare with. "
-            "Set WAYPOST_BENCH_PYTHON to a Python 3.11 in which this checkout is installed."
-        )
-
-    def measure(python: str) -> Figures:
-        with waypost(python, 1) as server:
-            (rate,) = server.endpoint.rates([server.loads["register"]], LOAD_S)
-        return {"Register over HTTPS on one node, per second": rate}
-
-    sides = {OURS: sys.executable, f"{OURS} on {interpreter(other)}": other}
-    results = alternate({side: partial(measure, each) for side, each in sides.items()}, rounds)
-    return {RESULTS: format_comparison(results, {})[0]}
 
 
 def _native(rounds: int) -> Pages:
@@ -242,7 +224,6 @@ SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "throughput": (_throughput, 5),
     "native": (_native, 3),
     "dns": (lambda rounds: dns_pages(dns.measure(rounds)), 5),
-    "interpreters": (_interpreters, 5),
     "quiet": (_quiet, 5),
     "fleet": (_fleet, 3),
     "capacity": (_capacity, 3),

@@ -55,7 +55,7 @@ GROWTH_MAX = Usage(mib=0.5, threads=1.5, descriptors=5)
 STEP_MIB_MAX = 1.0
 """The size of the one sudden rise in memory that does not count as growth.
 
-CPython 3.11 resizes its table of interned strings after thousands of strings have passed through
+CPython resizes its table of interned strings after thousands of strings have passed through
 it, even if none remains. That adds 0.5 MiB once, and 0.9 MiB much later.
 """
 RISE_MIB_MAX = 20

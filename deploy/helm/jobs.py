@@ -32,7 +32,7 @@ def api_server() -> str:
 def request(method: str, resource: str, patch: object = None) -> bool:
     """Send a request for an object in the pod's namespace. Return False if it does not exist."""
     context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
-    # Python 3.13 would reject the CA of an older cluster, which lacks some X.509 extensions.
+    # The strict check would reject the CA of an older cluster, which lacks some X.509 extensions.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     namespace, token = ((ACCOUNT / name).read_text() for name in ("namespace", "token"))
     path, body = f"/api/v1/namespaces/{namespace}/{resource}", None

@@ -55,8 +55,6 @@ def runner_of(file: str, name: str) -> str:
     if kind == "unit" or is_virtual or is_listed(file, name):
         return ".ci/run"
 
-    if "mark.older_python" in markers:
-        return ".ci/full older"
     return ".ci/full deployment" if file.startswith("system/deployment/") else f".ci/full {kind}"
 
 

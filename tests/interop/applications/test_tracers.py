@@ -12,12 +12,9 @@ from tests.support.downloads import from_pypi
 from tests.support.processes import run_process
 from tests.support.waiting import wait_until
 
-pytestmark = [
-    pytest.mark.timeout(900),  # The first test installs the packages.
-    pytest.mark.older_python,  # for ddtrace
-]
+pytestmark = pytest.mark.timeout(900)  # The first test installs the packages.
 PINS = (
-    "ddtrace==4.16.1",
+    "ddtrace==4.18.1",
     "fastapi==0.115.12",  # The newest versions need a newer OpenTelemetry.
     "sentry-sdk==3.1.0",
     "opentelemetry-distro==0.66b2",

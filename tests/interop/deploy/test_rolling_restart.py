@@ -16,8 +16,7 @@ from tests.support.network_guard.plugin import guard_environment
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 
-pytestmark = pytest.mark.older_python  # for this version of granian
-PINS = ("uvicorn==0.38.0", "granian==2.5.7", "gunicorn==23.0.0")
+PINS = ("uvicorn==0.38.0", "granian==3.0.0", "gunicorn==23.0.0")
 REQUESTS = 2_000
 CONCURRENCY = 8
 APPLICATION = """

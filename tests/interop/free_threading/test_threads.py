@@ -1,6 +1,7 @@
 """The state that the client's threads share, on a free-threaded CPython."""
 
 import os
+import shutil
 import subprocess
 import sys
 from importlib.metadata import version
@@ -10,7 +11,10 @@ import pytest
 
 import waypost
 from tests.support.downloads import cached, conda_environment
+from tests.support.network_guard.plugin import allow_downloads
 from waypost.testing._registry import TemporaryRegistry
+
+PACKAGE = "python-freethreading=3.15"
 
 
 @pytest.mark.parametrize("scenario", ["calls", "http", "requests"])
@@ -27,7 +31,12 @@ def test_threads_lose_no_count(
 @pytest.fixture(scope="module")
 def python() -> tuple[Path, Path]:
     """The interpreter, and the directory of its packages."""
-    program = conda_environment("python-freethreading=3.14") / "bin/python"
+    search = ["micromamba", "search", "--json", "--channel", "conda-forge", PACKAGE]
+    with allow_downloads():
+        if shutil.which("micromamba") and b'"version"' not in subprocess.check_output(search):
+            pytest.skip("conda-forge has no free-threaded Python 3.15 yet")
+
+    program = conda_environment(PACKAGE) / "bin/python"
     pins = [f"{name}=={version(name)}" for name in ("msgspec", "urllib3")]
 
     def install(directory: Path) -> None:

@@ -12,10 +12,7 @@ from tests.support.calling_programs import run_caller
 from tests.support.downloads import from_pypi
 from tests.support.ports import free_ports
 
-pytestmark = [
-    pytest.mark.timeout(900),  # The first test installs the packages.
-    pytest.mark.older_python,  # for ddtrace
-]
+pytestmark = pytest.mark.timeout(900)  # The first test installs the packages.
 INSTRUMENT = "import waypost; waypost.instrument()"
 _TRACED = "requests", "urllib", "urllib3", "httpx", "aiohttp-client", "grpc"
 TRACERS = {
@@ -57,7 +54,7 @@ TRACERS = {
 def packages() -> Path:
     return from_pypi(
         "boto3==1.45.11",
-        "ddtrace==4.16.1",
+        "ddtrace==4.18.1",
         "sentry-sdk==3.1.0",
         "opentelemetry-sdk==1.45.2",
         *(f"opentelemetry-instrumentation-{name}==0.66b2" for name in _TRACED),
@@ -66,7 +63,7 @@ def packages() -> Path:
 
 @pytest.fixture(scope="module")
 def old_packages() -> Path:
-    return from_pypi("urllib3==1.26.20", "aiohttp==3.11.18")
+    return from_pypi("urllib3==1.26.20", "aiohttp==3.13.2")
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["waypost-first", "tracer-first"])
@@ -104,7 +101,7 @@ async def test_old_library_gets_one_warning_and_works(old_packages: Path) -> Non
     first, second = (await run_caller(INSTRUMENT, program, packages=old_packages)).splitlines()
 
     assert "urllib3>=2.0.2" in first
-    assert "aiohttp>=3.14.1" in second
+    assert "aiohttp>=3.14.4" in second
 
 
 def has_valid_signature(request: web.Request) -> bool:

@@ -22,12 +22,9 @@ from tests.support.pages import Page
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
-pytestmark = [
-    pytest.mark.timeout(900),  # The first test installs the programs.
-    pytest.mark.older_python,  # for LiteLLM
-]
+pytestmark = pytest.mark.timeout(900)  # The first test installs the programs.
 PAGE = Page("litellm.md")
-VERSION = "1.108.22"
+VERSION = "1.117.1"
 TEXT = "a" * 5
 """The test model's response to the page's requests."""
 _PRINT_STREAM = 'print("".join(chunk.choices[0].delta.content or "" for chunk in response))'
@@ -79,7 +76,7 @@ def environment(servers: Fleet, packages: Path) -> dict[str, str]:
 
 @pytest.mark.parametrize("program", PROGRAMS)
 async def test_sdk_calls_by_name(program: str, server: str, packages: Path) -> None:
-    """LiteLLM 1.108.22 ignores ``shared_session=`` for streams, and caches its first client."""
+    """LiteLLM 1.117.1 ignores ``shared_session=`` for streams, and caches its first client."""
     async with models(server, 1) as servers:
         output = await asyncio.to_thread(
             subprocess.check_output,

@@ -13,8 +13,7 @@ from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import allow_downloads, guard_environment
 from tests.support.paths import copy_of_project
 
-# PyInstaller needs libpython, which conda-forge's CPython 3.15 lacks.
-pytestmark = [pytest.mark.timeout(900), pytest.mark.older_python]
+pytestmark = pytest.mark.timeout(900)
 # Optional imports of the client libraries lead to these, and would triple the time of a build.
 _UNUSED = ("pytest", "_pytest", "trio", "pygments", "pydantic", "setuptools", "gunicorn")
 

@@ -1,9 +1,8 @@
 """Run ``test_laptop.py`` on a Windows CPython under Wine. Arguments are passed on to pytest.
 
 The first run builds the environment in ``.cache/wine``. It needs micromamba, and the Debian
-packages wine, wine64 and binutils-mingw-w64-x86-64. Every run needs root. Set ``WINE_PYTHON`` to
-choose another Python version. Wine uses Linux's TCP stack and file system, so a run does not test
-those of Windows.
+packages wine, wine64 and binutils-mingw-w64-x86-64. Every run needs root. Wine uses Linux's TCP
+stack and file system, so a run does not test those of Windows.
 """
 
 import os
@@ -16,7 +15,7 @@ from pathlib import Path
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
 
-VERSION = os.environ.get("WINE_PYTHON", "3.14")
+VERSION = "3.15"
 HOME = ROOT / ".cache/wine" / VERSION
 PYTHON = HOME / "python"
 PROGRAMS = ("micromamba", "wine", "x86_64-w64-mingw32-ld")
