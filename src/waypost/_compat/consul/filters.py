@@ -14,14 +14,17 @@ also leaves the order unchanged when it has no coordinates.
 Source: the grammar and README of hashicorp/go-bexpr.
 """
 
-import importlib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
 from typing import Any, Final
 
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.query import FALSE, TRUE, ConsulQuery
+
+_RE2: Final[Any] = import_module("re2") if find_spec("re2") else None  # It is optional.
 
 Datum = Mapping[str, Any]
 Test = Callable[[Datum], bool]
@@ -378,21 +381,19 @@ def _is_empty(value: Any) -> bool:
 
 
 def _matches(pattern: str) -> _ValueTest:
-    try:
-        re2: Any = importlib.import_module("re2")
-    except ImportError:
+    if _RE2 is None:
         raise ConsulError(
             400,
             "The 'matches' operator requires RE2 on the server. Run 'pip install google-re2' "
             "there, or use '==', 'in' or 'contains'.",
-        ) from None
+        )
 
-    options = re2.Options()
+    options = _RE2.Options()
     options.log_errors = False
     options.max_mem = 1 << 18  # This also limits the time that compiling takes.
     try:
-        search = re2.compile(pattern, options).search
-    except re2.error as error:
+        search = _RE2.compile(pattern, options).search
+    except _RE2.error as error:
         raise _filter_error(f"{pattern[:80]!r} is not a valid RE2 expression: {error}") from None
     return lambda value: isinstance(value, str) and search(value) is not None
 

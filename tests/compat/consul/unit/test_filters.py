@@ -1,7 +1,6 @@
 """Tests for Consul filter expressions."""
 
 import contextlib
-import sys
 
 import pytest
 from hypothesis import given
@@ -172,7 +171,7 @@ def test_backtracking_pattern_finishes() -> None:
 def test_only_matches_needs_re2(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setitem(sys.modules, "re2", None)
+    monkeypatch.setattr("waypost._compat.consul.filters._RE2", None)
 
     with pytest.raises(ConsulError, match="RE2"):
         parse('Node matches "x"', FIELDS)

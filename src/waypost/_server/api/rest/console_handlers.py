@@ -4,8 +4,8 @@ import asyncio
 import gzip
 from datetime import UTC, datetime
 from functools import cache
-from importlib import resources
 from itertools import chain, islice
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -119,7 +119,7 @@ def _files(folder: str) -> dict[str, bytes]:
     """Return the contents of the HTML, CSS and JavaScript files in a folder, keyed by name."""
     return {
         file.name: file.read_bytes()
-        for file in resources.files("waypost._server.api.rest").joinpath(folder).iterdir()
+        for file in (Path(__file__).parent / folder).iterdir()
         if file.name.rpartition(".")[2] in _TYPES
     }
 
