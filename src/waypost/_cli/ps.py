@@ -34,10 +34,7 @@ _STYLES: Final[dict[PlacementState, str]] = {
     "failed": "red",
     "lost": "red",
 }
-_FIRST_DEPLOY: Final = (
-    "An application appears with its next 'waypost deploy', also if an earlier build of Waypost "
-    "has deployed it."
-)
+_FIRST_DEPLOY: Final = "An application appears with its next 'waypost deploy'."
 _AGE_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "min": 60_000}
 
 

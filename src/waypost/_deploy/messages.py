@@ -170,7 +170,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The accepted programs whose release folders have changed since their acceptance."""
     unrecorded_runs: dict[str, dict[str, _Text]]
     """The runs of one-time jobs that an interrupted deploy left, as {job: {job_key: version}}."""
-    token_holder: _Text = msgspec.field(name="holder")
+    token_holder: _Text
     """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
     namespace: str = ""
     """The namespace of the application, or "" for the default one."""
@@ -184,7 +184,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the release folder may be older than the last deploy of format 1."""
 
     # The remaining fields are empty unless the machine has an admin's access to the registry.
-    version_key: str = msgspec.field(default="", name="key")
+    version_key: str = ""
     """The secret for the hashes in versions."""
     node_proof: str = ""
     """A secret that only machines with a registry node know. The deploy trusts those machines."""
@@ -194,7 +194,7 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """The addresses of the registry's members, if this machine has a node."""
     time_ms: int = 0
     """The machine's Unix time."""
-    record_copy: ApplicationRecord | None = msgspec.field(default=None, name="copy")
+    record_copy: ApplicationRecord | None = None
     """The machine's copy of the record, which repairs a record that is lost or out of date."""
 
 
@@ -206,7 +206,7 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
     is_copy: bool = False
     """Whether the units and the tokens here are those of another machine, and must go."""
     revision: int
-    staying: tuple[str, ...] = msgspec.field(name="confirmed")
+    staying: tuple[str, ...]
     """The accepted programs that should keep running here, and which the machine confirms."""
     kept: tuple[str, ...]
     """The accepted programs whose version this deploy does not change here."""

@@ -1,7 +1,7 @@
 """The files that a deploy keeps on a machine for one application, apart from the units.
 
 docs/reference/stability.md lists them. A later build of Waypost must be able to read all of them,
-and a program that still runs an earlier build must be able to read its confirmation.
+and a program that still runs the previous release must be able to read its confirmation.
 """
 
 from collections.abc import Iterable

@@ -11,7 +11,12 @@ import sys
 import tempfile
 from pathlib import Path, PurePath
 from typing import Any, Final
+lazy import grp
+lazy import pwd
 
+import click
+
+import waypost
 from waypost.errors import Rejected
 
 SYSTEMD_MIN: Final = 247
@@ -82,7 +87,6 @@ def write_file(path: Path, text: str | bytes, mode: int = 0o644, group: str | No
     """
     if sys.platform == "win32":
         raise NotImplementedError
-    import grp
 
     content = text if isinstance(text, bytes) else text.encode(errors="surrogateescape")
     user_id = os.geteuid()
@@ -129,8 +133,6 @@ def comment_of(name: str) -> str | None:
     """Return the comment of a user, "" if only a group has the name, or else None."""
     if sys.platform == "win32":
         raise NotImplementedError
-    import grp
-    import pwd
 
     with contextlib.suppress(KeyError):
         return pwd.getpwnam(name).pw_gecos
@@ -144,7 +146,6 @@ def user_id_of(name: str) -> int | None:
     """Return the id of a user, or None if the user does not exist."""
     if sys.platform == "win32":
         raise NotImplementedError
-    import pwd
 
     try:
         return pwd.getpwnam(name).pw_uid
@@ -172,7 +173,6 @@ def ensure_user(name: str, comment: str, home: str | Path) -> None:
     """
     if sys.platform == "win32":
         raise NotImplementedError
-    import pwd
 
     try:
         user = pwd.getpwnam(name)
@@ -189,6 +189,20 @@ def ensure_user(name: str, comment: str, home: str | Path) -> None:
             f"The user {name!r} already exists for another purpose. Remove that user, or choose "
             "another name."
         )
+
+
+def installed_files() -> list[Path]:
+    """Return a file of each part of the installation that a unit's user needs to run Waypost."""
+    return [Path(file) for file in (sys.executable, os.__file__, click.__file__, waypost.__file__)]
+
+
+def private_installation(path: Path, closed: Path) -> Rejected:
+    """Return the error for one of the ``installed_files`` that lies behind a closed folder."""
+    return Rejected(
+        f"Waypost's units have their own users, which cannot use {path}, because {closed} is "
+        "closed to them. After 'umask 022', install Python 3.15 in /opt/python3.15, and Waypost "
+        "on it in /opt/waypost. The commands are in docs/install.md."
+    )
 
 
 def unreachable_part(path: Path, has_group_of: PurePath | None = None) -> Path | None:

@@ -67,8 +67,8 @@ def record_ids(patch: pytest.MonkeyPatch) -> None:
 
 
 def lasting_record_id(patch: pytest.MonkeyPatch) -> None:
-    def with_stored_id(fleet: Fleet, stored: ApplicationRecord, version: int) -> ApplicationRecord:
-        newest = record.newest_record(fleet, stored, version)
+    def with_stored_id(fleet: Fleet, stored: ApplicationRecord) -> ApplicationRecord:
+        newest = record.newest_record(fleet, stored)
         return replace(newest, id=stored.id or f"{fleet.lead_survey.time_ms:x}")
 
     patch.setattr(coordinator, "newest_record", with_stored_id)

@@ -459,7 +459,11 @@ class Fleet:
                 "unreachable_part": self._unreachable_part,
             },
             program_checks: {"is_in_use": lambda port: port in self.current.busy_ports},
-            survey: {"_require_readable": lambda path: require_readable(self._on_machine(path))},
+            survey: {
+                "_require_readable": lambda path, **options: require_readable(
+                    self._on_machine(path), **options
+                )
+            },
             machine: {
                 "DeployRegistry": lambda *_: self.registry,
                 "find_operator_connection_string": lambda: "node" if self.current.has_node else "",

@@ -5,7 +5,6 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import may_run, record_of
 from tests.unit.deploy.tables import database, service, timer
-from waypost._protocol.versions import V1, V2
 from waypost.errors import Rejected
 
 API = service("api", "all")
@@ -39,13 +38,11 @@ def test_deploy_goes_on_when_a_lost_machine_falls_silent(fleet: Fleet) -> None:
     assert fleet.registry.tokens.keys() == {("api", "m1")}
 
 
-@pytest.mark.parametrize("version", [V1, V2])
-def test_only_an_absent_machine_loses_its_certificates(fleet: Fleet, version: int) -> None:
+def test_only_an_absent_machine_loses_its_certificates(fleet: Fleet) -> None:
     def departures() -> set[tuple[str, bool]]:
         writes = fleet.registry.requests["write record"]
         return {(each.machine, each.is_left_out) for write in writes for each in write}
 
-    fleet.registry.version = version
     fleet.install("r1", API)
     fleet.install("r2", service("api", "m1"))
     assert departures() == {("m2", False)}
@@ -53,7 +50,7 @@ def test_only_an_absent_machine_loses_its_certificates(fleet: Fleet, version: in
     fleet.install("r3", API)
     fleet.m2.cut_power()
     assert fleet.deploy("r3", "m1")
-    assert departures() == {("m2", version == V2)}
+    assert departures() == {("m2", True)}
 
 
 def test_program_that_is_left_out_keeps_its_token_while_it_drains(fleet: Fleet) -> None:

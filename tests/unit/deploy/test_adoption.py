@@ -73,22 +73,27 @@ def test_kept_units_get_the_new_build_and_keep_their_ports(old: Fleet) -> None:
     assert "run.mtls" not in saved.read_text()
 
 
-def test_service_that_ignores_its_port_keeps_the_earlier_build(
-    old: Fleet, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_service_that_ignores_its_port_is_refused_until_it_names_it(
+    old: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(migration, "listening_process", {5432: 1}.get)
-    old.m1.busy_ports.add(5432)
-    before = old.m1.text("shop-db@*")
 
-    assert old.deploy("r2"), old.output
-
-    assert old.m1.text("shop-db@*") == before
-    assert "db does not listen on $PORT" in capsys.readouterr().err
+    with pytest.raises(Invalid, match=r"does not listen on \$PORT.*systemctl stop shop-db.target"):
+        old.deploy("r2")
+    assert not old.m1.operations + old.m2.operations
 
     file = old.folder / "srv/r2/services.toml"
     file.write_text(f"{file.read_text()}services.db.run.port = 5432\n")
     assert old.deploy("r2"), old.output
     assert started(old) == {"db"}
+
+
+def test_application_gains_its_ids(old: Fleet) -> None:
+    assert old.deploy("r2"), old.output
+
+    assert old.registry.record is not None
+    assert old.registry.record.id
+    assert old.registry.record.programs["db"].machines["m1"].machine_id
 
 
 def test_new_release_and_rollback_repeat_no_job(old: Fleet) -> None:

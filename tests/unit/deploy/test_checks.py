@@ -4,12 +4,15 @@ import os
 import re
 import sys
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import job, service, timer, worker
-from waypost.errors import WaypostError
+from waypost._deploy import systemd_host
+from waypost._deploy.on_machine import survey
+from waypost.errors import Rejected, WaypostError
 
 MISTAKES = {
     "has no program for production": "",
@@ -169,7 +172,7 @@ def test_folder_must_suit_a_unit(fleet: Fleet, name: str, message: str) -> None:
     _assert_refused(fleet, message, name=name)
 
 
-@pytest.mark.parametrize("path", ["/srv/r1", "/srv/r1/work", "/srv/r1/.venv/bin/app", "/opt"])
+@pytest.mark.parametrize("path", ["/srv/r1", "/srv/r1/work", "/srv/r1/.venv/bin/app"])
 def test_programs_must_be_able_to_read_their_files(fleet: Fleet, path: str) -> None:
     folder = fleet.release("r1", service("api", command="app", directory="work"))
     (folder / "work").mkdir()
@@ -178,6 +181,20 @@ def test_programs_must_be_able_to_read_their_files(fleet: Fleet, path: str) -> N
     fleet.unreadable = path
 
     _assert_refused(fleet, f"Run 'chmod o+rX {path}'")
+
+
+def test_private_python_gets_the_advice_of_a_node(fleet: Fleet) -> None:
+    fleet.release("r1", service("api"))
+    fleet.unreadable = "/opt"
+
+    _assert_refused(fleet, "install Python 3.15 in /opt/python3.15, and Waypost on it")
+
+
+def test_nobody_is_advised_to_open_the_home_of_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(systemd_host, "unreachable_part", lambda *_, **__: Path("/root"))
+
+    with pytest.raises(Rejected, match=r"cannot read /root\. Keep /srv/r1/.* below /srv or /opt"):
+        survey._require_readable(Path("/srv/r1/.venv/bin/python"))
 
 
 @pytest.mark.parametrize(

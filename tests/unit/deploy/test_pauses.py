@@ -9,7 +9,6 @@ from tests.unit.deploy.outcomes import record_of, started
 from tests.unit.deploy.tables import database, job, service, timer, worker
 from waypost._deploy.operate.inventory import DeployedProgram
 from waypost._deploy.operate.one_off_unit import start_command
-from waypost._protocol.versions import V1
 from waypost.errors import Invalid
 
 
@@ -23,7 +22,6 @@ def deploy(fleet: Fleet, text: str, count: int, name: str = "r1") -> None:
 def test_program_stays_off_until_it_has_replicas_again(
     fleet: Fleet, table: Callable[..., str], keys: dict[str, object]
 ) -> None:
-    fleet.registry.version = V1
     text = table("app", replicas="$N", **keys)
     deploy(fleet, text, 1)
     before, tokens = record_of(fleet).programs["app"], dict(fleet.registry.tokens)

@@ -7,7 +7,6 @@ from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import may_run, record_of, started
 from tests.unit.deploy.tables import database, job, service, worker
 from waypost._deploy.on_machine.machine import Machine
-from waypost._protocol.versions import V1
 from waypost.errors import Invalid, Rejected
 
 
@@ -85,14 +84,10 @@ def test_reused_name_restarts_the_replicas_whose_ids_have_it(fleet: Fleet) -> No
     assert "m1-1.restart1-1" in fleet.m2.values("shop-api@*", "ExecStart")
 
 
-@pytest.mark.parametrize("lacks", ["the id", "cluster version 2"])
-def test_rename_without_evidence_needs_consent_and_then_restarts(fleet: Fleet, lacks: str) -> None:
-    if lacks == "cluster version 2":
-        fleet.registry.version = V1
+def test_rename_without_evidence_needs_consent_and_then_restarts(fleet: Fleet) -> None:
     fleet.install("r1", database("m2"))
     fleet.m2.host_name = "m9"
-    if lacks == "the id":
-        fleet.m2.set_id("another")
+    fleet.m2.set_id("another")
     fleet.release("r2", database("m9"))
 
     with pytest.raises(Invalid, match="db has data on m2, and would run on m9"):

@@ -14,7 +14,6 @@ from tests.unit.deploy.tables import database, job
 from waypost._deploy.planning.record import restored_records
 from waypost._deploy.state import stored_copies
 from waypost._protocol.native.applications import ApplicationRecord
-from waypost._protocol.versions import V1, V2
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 
@@ -75,20 +74,6 @@ def test_id_is_taken_from_a_machine_without_a_node_if_no_other_has_one(fleet: Fl
 
     assert fleet.deploy("r1"), fleet.output
     assert record_of(fleet).id == own_id
-
-
-def test_application_gains_its_ids_after_the_upgrade_without_a_restart(fleet: Fleet) -> None:
-    fleet.registry.version = V1
-    fleet.install("r1", database())
-    assert not record_of(fleet).id
-
-    fleet.registry.version = V2
-    assert fleet.deploy("r1")
-
-    assert fleet.events == ["apply"]
-    assert record_of(fleet).programs["db"].machines["m1"].machine_id
-    fleet.registry.record = foreign_record(fleet)
-    assert may_run(fleet.m1, "db")
 
 
 @pytest.mark.slow

@@ -41,7 +41,17 @@ def test_folder_must_be_among_the_releases(
 def test_dry_run_fails_if_the_registry_is_full(fleet: Fleet) -> None:
     fleet.release("r1", job("migrate"))
     fleet.registry.is_full = True
+
+    with pytest.raises(Rejected, match=r"256 applications.*'waypost deploy --remove'"):
+        fleet.deploy("r1", is_dry=True)
+
+
+def test_cluster_version_1_is_refused_before_any_change(fleet: Fleet) -> None:
+    fleet.release("r1", job("migrate"))
     fleet.registry.version = V1
 
-    with pytest.raises(Rejected, match=r"256 applications.*'waypost cluster upgrade'"):
-        fleet.deploy("r1", is_dry=True)
+    with pytest.raises(Rejected, match="run 'waypost cluster upgrade'"):
+        fleet.deploy("r1")
+
+    assert not fleet.m1.operations
+    assert fleet.registry.record is None

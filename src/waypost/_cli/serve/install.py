@@ -151,15 +151,12 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
 
 def require_usable_python() -> None:
     """Raise ``Rejected`` unless the node's user can run this Python and import Waypost."""
-    for path in map(Path, (sys.executable, os.__file__, click.__file__, waypost.__file__)):
+    for path in host.installed_files():
         homes = Path("/home"), Path("/root"), Path("/run/user")  # The unit has ProtectHome.
         hidden = [home for home in homes if home in (*path.parents, *path.resolve().parents)]
         part = hidden[0] if hidden else host.unreachable_part(path)
         if part:
-            raise Rejected(
-                f"The user {host.NODE_USER!r} cannot use {path}, because {part} is closed to it. "
-                "Install Waypost with the system's Python in /opt/waypost, after 'umask 022'."
-            )
+            raise host.private_installation(path, part)
 
 
 def _has_data() -> bool:

@@ -4,7 +4,7 @@
 
 1. ``survey`` reads and checks the release folder.
 2. ``installation`` starts, accepts and removes the units, whose contents ``replica_settings``
-   chooses. ``accepted_programs`` looks after the versions that stay.
+   and ``search_paths`` choose. ``accepted_programs`` looks after the versions that stay.
 3. On the lead, ``registry_client`` applies the file, and fetches the verdicts through ``rollouts``.
 
 Each replica is a systemd unit. Each program also has a *systemd target*, which describes its

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import BOOT_S, STEADY_S, AcceptedVersion, OngoingRun
-from waypost._deploy.on_machine import migration, mounts, reread_values
+from waypost._deploy.on_machine import mounts, reread_values
 from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._deploy.on_machine.survey import ReleaseFolder
@@ -156,16 +156,8 @@ class AcceptedPrograms:
 
         reread_values.mark(self._state, name, accepted.version)
 
-        has_format_1 = not accepted.build
-        if has_format_1:
-            mark = marks.get(unit_names[0])
-            if mark and migration.ignores_its_port(self._release.programs[name], mark):
-                warn(
-                    f"{self._machine}: {name} does not listen on $PORT, so its units keep the "
-                    "earlier build of Waypost. Add its port to its table, as in port = 5432."
-                )
-                return
-            self._settings.save_files(name, accepted.version)  # They may have a key that is gone.
+        if not accepted.build:  # The saved files of format 1 may have a key that is gone.
+            self._settings.save_files(name, accepted.version)
 
         with machine_lock(self._root):  # A unit whose file was deleted gets new ports.
             for number, unit in enumerate(unit_names, 1):

@@ -126,6 +126,7 @@ class Installation:
     def check(self) -> None:
         """Raise an error if a program would take another's name or port, or lose a secret."""
         survey.check_programs(self._release, self._files)
+        migration.check_ports(self._release.programs, self._files)
         self._volumes.check()
         reread_values.check(self._release, self._files, self.state)
 

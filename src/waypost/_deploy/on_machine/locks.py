@@ -10,6 +10,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Final
+lazy import fcntl
 
 from waypost._os.terminal import warn
 from waypost.errors import Rejected
@@ -106,7 +107,6 @@ def _opened(root: Path, name: str) -> IO[bytes]:
 
 def _lock(file: IO[bytes], *, is_blocking: bool) -> bool:
     assert sys.platform != "win32"
-    import fcntl
 
     try:
         fcntl.flock(file, fcntl.LOCK_EX if is_blocking else fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -100,7 +100,12 @@ class Machine:
         """Read and check this machine's copy of the release, and return the machine's name."""
         systemd_host.require_systemd()
         self._release = read_release(
-            folder, self._name, environment, is_removal=is_removal, shipped=self._shipped
+            folder,
+            self._name,
+            environment,
+            is_removal=is_removal,
+            shipped=self._shipped,
+            root=self._root,
         )
         self._source = self._release.source
         self._installation = Installation(self._release, self._name, self._root)

@@ -7,12 +7,12 @@ The files of a deploy have had these formats:
    A one-time job was done if its version was in that list, and versions had another hash.
 2. The record replaced those lists.
 3. The file ``format`` has the number. The other files only gained fields with defaults, so format 2
-   needs no migration, and a build that knows only format 2 can still use them.
+   needs no migration.
 
 ``read_inheritance`` is the migration from format 1. The planner's half of it is ``adoption``.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -108,8 +108,23 @@ def predates(folder: Path, inheritance: Inheritance) -> bool:
     return not inheritance.ended_ns or oldest_ns <= inheritance.ended_ns
 
 
-def ignores_its_port(program: LocalProgram, mark: units.Mark) -> bool:
-    """Return True if a service of format 1 works only because that build searched for its port."""
+def check_ports(programs: Mapping[str, LocalProgram], files: UnitFiles) -> None:
+    """Raise ``Invalid`` if a running service of format 1 would not be found at its next start."""
+    marks = files.marks()
+    for name, accepted in files.accepted().items():
+        if accepted.build or name not in programs:
+            continue
+
+        for unit, state in states_of(files.booted_units(name, accepted)).items():
+            if state.is_active and unit in marks and _ignores_its_port(programs[name], marks[unit]):
+                raise programs[name].invalid(
+                    "",
+                    "The service does not listen on $PORT. Add its port to its table, as in "
+                    f"port = 5432. Then run 'systemctl stop {files.target(name)}', and deploy.",
+                )
+
+
+def _ignores_its_port(program: LocalProgram, mark: units.Mark) -> bool:
     if program.kind != "service" or "port" in program.options or "PORT" in program.variable_names:
         return False
 

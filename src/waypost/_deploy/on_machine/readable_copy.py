@@ -15,6 +15,8 @@ from collections.abc import Collection
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Self
+lazy import grp
+lazy import pwd
 
 _ACL_ENTRY: Final = struct.Struct("<HHI")
 """The tag, the permissions and the id of an entry in Linux's access control lists."""
@@ -35,8 +37,6 @@ class Reader(NamedTuple):
         """Look up a user with further groups. An unknown name gives no rights."""
         if sys.platform == "win32":
             raise NotImplementedError
-        import grp
-        import pwd
 
         uid = None
         gids = set[int]()

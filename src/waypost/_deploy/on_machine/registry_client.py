@@ -218,7 +218,7 @@ class DeployRegistry:
             return Verdict("unknown", f"The registry is unavailable. {error.message}")
 
     async def calls(self, name: str) -> RecentCalls | None:
-        """Return a service's latest calls, or None if the node is unavailable or too old."""
+        """Return a service's latest calls, or None if the node is unavailable."""
         try:
             async with self._connect() as registry:
                 return await rollouts.recent_calls(registry, self._declared_names[name])

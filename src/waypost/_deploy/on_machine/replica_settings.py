@@ -17,6 +17,7 @@ from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.on_machine import env_files, neighbors, reread_values
+from waypost._deploy.on_machine.search_paths import SearchPaths
 from waypost._deploy.on_machine.survey import ReleaseFolder, variables_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.volumes import Volumes
@@ -43,6 +44,7 @@ class ReplicaSettings:
         self._files = files
         self._state = state
         self._volumes = volumes
+        self._search_paths = SearchPaths(root, release.source, release.configuration.release.build)
 
     def save_files(self, name: str, version: str) -> None:
         """Copy the definition of a version, so that no edit takes effect without a deploy."""
@@ -95,6 +97,7 @@ class ReplicaSettings:
         options = ["--file", str(folder / DEFAULT_FILE), "--version", described.version]
         volume_user = self._volumes.user_of(name)
         variables = variables_of(folder, self._files.account(name), program, volume_user)
+        variables["PATH"] = self._search_paths.of_program(name, program, self._release.path, folder)
         fixed_ports = list(program_checks.fixed_ports(program))
         ports = [port for _, port in fixed_ports]
         loopback_ports = [port for key, port in fixed_ports if key.startswith("upstreams.")]

@@ -10,7 +10,6 @@ Root runs nothing from the folder, and a link in it cannot make root read a file
 program. Variables come only from ``.env``, because a unit does not have those of root's shell.
 """
 
-import os
 import re
 import stat
 import sys
@@ -29,8 +28,8 @@ from waypost._application.local_programs import LocalProgram
 from waypost._application.programs import FileProgram, Shipped
 from waypost._application.schedules import INVALID_SCHEDULE
 from waypost._application.variables import Environment, env_file_name, expanded
-from waypost._deploy import systemd_host, units
 from waypost._deploy import systemd_host as host
+from waypost._deploy import units
 from waypost._deploy.messages import (
     TEXT_CHARS_MAX,
     LocalSpec,
@@ -40,6 +39,7 @@ from waypost._deploy.messages import (
 )
 from waypost._deploy.on_machine import env_files
 from waypost._deploy.on_machine.digests import digest_of, earlier_digests_of, scripts_of
+from waypost._deploy.on_machine.search_paths import SearchPaths, search_path_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.state import STATE_NAME
 from waypost._deploy.systemctl import states_of
@@ -47,7 +47,7 @@ from waypost._protocol.native.applications import environment_of, identity_of, s
 from waypost._user_files import read_user_file
 from waypost.errors import Invalid, Rejected
 
-_SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_PRIVATE_FOLDERS: Final = Path("/tmp"), Path("/var/tmp")
 _PLAIN_PATH: Final = re.compile(r"[\w/.+,=@~-]+", re.ASCII)
 """Matches a path that means the same in every setting of a unit."""
 _ACCOUNT: Final = re.compile(r"[a-z][a-z0-9_.-]{0,30}")
@@ -100,6 +100,7 @@ def read_release(
     *,
     is_removal: bool = False,
     shipped: Shipped | None = None,
+    root: Path = Path("/"),
 ) -> ReleaseFolder:
     """Read and check a release folder for an environment, or raise ``Invalid`` or ``Rejected``.
 
@@ -128,6 +129,8 @@ def read_release(
     names = _names_in_record(configuration)
     prerequisites = order.prerequisites(configuration.programs, {})
 
+    search_paths = SearchPaths(root, configuration.source, configuration.release.build)
+
     specs = dict[str, ProgramSpec]()
     programs = dict[str, LocalProgram]()
     port_claims = dict[int, str]()
@@ -143,7 +146,11 @@ def read_release(
 
         if specs[name].is_placed_on(machine):
             variables = variables_of(folder, account, written)
+            variables["PATH"] = search_paths.widest(name, folder)
             programs[name] = _checked(written, configuration, variables, port_claims)
+            variables["PATH"] = search_paths.of_program(name, programs[name], folder, folder)
+            if executable := program_checks.find_executable(programs[name], variables):
+                _require_readable(executable)
 
     declared_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(
@@ -177,11 +184,6 @@ def _names_in_record(configuration: Configuration) -> dict[str, str]:
         name, _ = program.identity(namespace="")
         names[full_name] = name
     return names
-
-
-def search_path_of(folder: Path | str) -> str:
-    """Return the PATH of a release's programs and of its build."""
-    return f"{folder}/.venv/bin:{_SYSTEM_PATH}:{Path(sys.executable).parent}"
 
 
 def variables_of(
@@ -284,7 +286,7 @@ def _machines_of(
 
 def _resolved(path: Path) -> Path:
     """Follow the links in a path, or raise ``Invalid`` if they form a loop."""
-    real = Path(os.path.realpath(path))  # Before Python 3.13, ``resolve`` raises RuntimeError.
+    real = path.resolve()
     if real.is_symlink():
         raise Invalid(f"{path} is a loop of links. Replace the link with a copy.")
     return real
@@ -299,13 +301,13 @@ def _check_folder(folder: Path, env_path: Path) -> None:
     if len(str(folder)) > TEXT_CHARS_MAX:
         raise Invalid(f"{folder} has more than {TEXT_CHARS_MAX} characters. Use a shorter path.")
 
-    interpreter = Path(sys.executable)
-    for path in folder, interpreter:
+    for path in folder, Path(sys.executable):
         if not _PLAIN_PATH.fullmatch(str(path)):
             raise Invalid(f"{path} has a space or a special character. Use a plain path.")
 
-    for path in folder, interpreter, Path(__file__):
-        _require_readable(path)
+    _require_readable(folder)
+    for path in host.installed_files():
+        _require_readable(path, is_installed=True)
 
     for path in file, env_path:
         is_plain = path.is_file() or path.is_dir() or not path.exists()
@@ -319,17 +321,23 @@ def _check_folder(folder: Path, env_path: Path) -> None:
             raise Rejected(f"Every user can change {path}. Run 'chmod o-w {path}'.")
 
 
-def _require_readable(path: Path) -> None:
+def _require_readable(path: Path, *, is_installed: bool = False) -> None:
     """Raise ``Rejected`` unless a program, which has its own user and /tmp, can read a path."""
-    if any(path.resolve().is_relative_to(private) for private in ("/tmp", "/var/tmp")):
+    private = [folder for folder in _PRIVATE_FOLDERS if path.resolve().is_relative_to(folder)]
+    part = private[0] if private else host.unreachable_part(path, has_group_of=units.RELEASES)
+    if part is None:
+        return
+
+    if is_installed:
+        raise host.private_installation(path, part)
+    if private:
         raise Rejected(f"Each program has its own /tmp, so it cannot see {path}. Use /srv or /opt.")
 
-    part = systemd_host.unreachable_part(path, has_group_of=units.RELEASES)
-    if part:
-        raise Rejected(
-            f"The programs have their own users, which cannot read {part}. Run "
-            f"'chmod o+rX {part}', or keep {path} below /srv or /opt."
-        )
+    if part.is_relative_to("/root"):  # Opening it would show root's files to every program.
+        fix = f"Keep {path}, and whatever it links to, below /srv or /opt"
+    else:
+        fix = f"Run 'chmod o+rX {part}', or keep {path} below /srv or /opt"
+    raise Rejected(f"The programs have their own users, which cannot read {part}. {fix}.")
 
 
 def _check_table(program: FileProgram, account: str) -> None:
@@ -374,9 +382,6 @@ def _checked(
 
     if program.is_built:
         _require_readable(program.directory)
-    executable = program_checks.find_executable(program, variables)
-    if executable:
-        _require_readable(executable)
     return program
 
 
@@ -390,15 +395,12 @@ def check_programs(release: ReleaseFolder, files: UnitFiles) -> None:
     for mark in files.marks().values():
         own_ports.update(mark.ports)
 
-    accepted = files.accepted()
     for name, program in release.programs.items():
         if not has_user(release.source, name):
             _require_unused_account(release, files, name)
 
-        # In format 1, a service could listen on a port that neither its table nor its unit named.
-        may_hold_port = name in accepted and not accepted[name].build
         for key, port in program_checks.fixed_ports(program):
-            if port not in own_ports and not (key == "port" and may_hold_port):
+            if port not in own_ports:
                 _require_free_port(release, files, name, key, port)
 
         if program.times and not _is_calendar_event(program.times):

@@ -20,7 +20,7 @@ import sys
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -142,7 +142,6 @@ _DECODER: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(
     | LogLines
     | CaughtUp
 )
-_M = TypeVar("_M", bound=Message)
 
 
 class Channel:
@@ -170,7 +169,7 @@ class Channel:
             raise Rejected(self.connection.prefix + message.text)
         return message
 
-    def expect(self, kind: type[_M]) -> _M:
+    def expect[M: Message](self, kind: type[M]) -> M:
         """Like ``receive``, for a message of one kind."""
         message = self.receive()
         if not isinstance(message, kind):

@@ -15,6 +15,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+lazy import fcntl
+lazy import termios
 
 from waypost._deploy.connection import in_background, write_all
 from waypost._deploy.operate.channel import (
@@ -147,8 +149,6 @@ class OneOffProcess:
 
     def _resize(self, size: WindowSize) -> None:
         assert sys.platform != "win32"
-        import fcntl
-        import termios
 
         fcntl.ioctl(
             self._output, termios.TIOCSWINSZ, struct.pack("4H", size.rows, size.columns, 0, 0)
@@ -158,7 +158,5 @@ class OneOffProcess:
 def _take_terminal() -> None:
     """Make the input the controlling terminal, which turns Ctrl-C into a signal."""
     assert sys.platform != "win32"
-    import fcntl
-    import termios
 
     fcntl.ioctl(0, termios.TIOCSCTTY, 0)

@@ -127,7 +127,7 @@ def _unit_text(root: Path, program: DeployedProgram) -> str:
     if not program.build:
         raise Rejected(
             f"An earlier build of Waypost has deployed {program.title}, and cannot run a command. "
-            "Deploy the current release again. If you have, the program needs its next version."
+            "Deploy the current release again."
         )
 
     [replica] = units.replica_names(program.account, program.version, 1)

@@ -88,9 +88,10 @@ class Deploy:
             machines, folder, holder, options.environment, is_removal=options.is_removal
         )
         state = fleet.lead.read_record()
+        safeguards.check_cluster_version(state)
         safeguards.check_room(state)
         stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
-        record = newest_record(fleet, stored, state.cluster_version)
+        record = newest_record(fleet, stored)
         fleet, record, notes = recognize(fleet, record, state)
         record = adoption.adopted(record, fleet, options.without)
         for note in notes:  # They may explain a refusal.

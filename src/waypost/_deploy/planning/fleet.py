@@ -6,7 +6,7 @@ from the lead's survey.
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,8 +16,6 @@ from waypost._deploy.on_machine.machine import Machine
 from waypost._deploy.units import is_shipped
 from waypost._protocol.native.applications import environment_of
 from waypost.errors import Invalid, Rejected
-
-_M = TypeVar("_M", bound=Machine)
 
 
 class Fleet(NamedTuple):
@@ -109,9 +107,11 @@ def survey_fleet(
     return Fleet(by_name, surveys)
 
 
-def locked(names: Sequence[str], machines: Sequence[_M], holder: str | None) -> dict[str, _M]:
+def locked[M: Machine](
+    names: Sequence[str], machines: Sequence[M], holder: str | None
+) -> dict[str, M]:
     """Return the machines by their host names, and lock them unless ``holder`` is None."""
-    by_name = dict[str, _M]()
+    by_name = dict[str, M]()
     for name, machine in zip(names, machines, strict=True):
         if name in by_name:
             raise Invalid(

@@ -12,7 +12,7 @@ The replicas on a step's ``unchanged`` machines are only checked. If they are un
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 from waypost._deploy.messages import BOOT_S, STEADY_S, Trial, Verdict
 from waypost._deploy.planning.call_checks import CallChecks
@@ -38,7 +38,7 @@ _WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
 _POLL_S: Final = 0.5
 """The pause between two polls of a new version, which adds little to a start of several seconds."""
 
-_Passed: TypeAlias = tuple[Step, Sequence[Verdict]]
+type _Passed = tuple[Step, Sequence[Verdict]]
 """A service's step, with the verdict on each of its batches."""
 
 

@@ -10,7 +10,7 @@ folders.
 """
 
 from collections import Counter
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,14 +22,11 @@ from waypost._protocol.native.applications import (
     Placement,
     RecordedProgram,
 )
-from waypost._protocol.versions import V2
 
 _UNVERIFIED_RENAME: Final = (
     "If {new} is {old} under a new name, that restarts its programs. To avoid it, give the machine "
     "its old name, run 'waypost cluster upgrade', deploy once, and then rename it."
 )
-
-_T = TypeVar("_T")
 
 
 class Recognition(NamedTuple):
@@ -62,8 +59,7 @@ def recognize(fleet: Fleet, record: ApplicationRecord, state: ApplicationState) 
         if is_free and any(other in known.former_names for known in _own(record, name, survey)):
             continue  # An interrupted deploy has already renamed it in the record.
 
-        # Only cluster version 2 can attribute the running replicas to the new name.
-        if is_free and state.cluster_version >= V2 and _own(record, other, survey):
+        if is_free and _own(record, other, survey):
             record = _renamed(record, other, name)
             notes.append(f"{other} is now called {name}.")
         else:
@@ -150,7 +146,7 @@ def _renamed_in(program: RecordedProgram, old: str, new: str) -> RecordedProgram
     )
 
 
-def _rekeyed(by_machine: dict[str, _T], old: str, new: str) -> dict[str, _T]:
+def _rekeyed[T](by_machine: dict[str, T], old: str, new: str) -> dict[str, T]:
     values = dict(by_machine)
     if old in values:
         values[new] = values.pop(old)

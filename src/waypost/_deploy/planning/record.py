@@ -8,7 +8,7 @@ items first, so ``bounded`` forgets those first.
 
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -24,7 +24,6 @@ from waypost._protocol.native.applications import (
     RecordedRelease,
     supersession_of,
 )
-from waypost._protocol.versions import V2
 from waypost.errors import Rejected
 
 _HISTORY_MAX: Final = 100
@@ -36,7 +35,6 @@ _NAMES_MAX: Final = 50
 _JOBS_MAX: Final = 200
 """The number of one-time jobs that a record remembers, which allows a new name in each release."""
 
-_T = TypeVar("_T")
 
 _ID_BYTES: Final = 8
 """Enough that the records of two clusters never have the same id."""
@@ -62,11 +60,11 @@ class Shipping(NamedTuple):
     """Whether the user has asked for ``--rollback``, which no later rollback should undo."""
 
 
-def newest_record(fleet: Fleet, stored: ApplicationRecord, version: int) -> ApplicationRecord:
+def newest_record(fleet: Fleet, stored: ApplicationRecord) -> ApplicationRecord:
     """Return the application's record, from that of the registry and the machines' copies.
 
     The machines know best which record is theirs, because the registry may have been restored from
-    another cluster's backup. ``version`` is the cluster version.
+    another cluster's backup.
     """
     trusted = [fleet.surveys[name] for name in fleet.trusted]
     copies = [survey.record_copy for survey in trusted if survey.record_copy]
@@ -76,7 +74,7 @@ def newest_record(fleet: Fleet, stored: ApplicationRecord, version: int) -> Appl
     if stored.id and (stored.id in own_ids or not own_ids):
         record_id = stored.id
     else:
-        new_id = secrets.token_hex(_ID_BYTES) if version >= V2 else ""
+        new_id = secrets.token_hex(_ID_BYTES)
         record_id = next(iter(own_ids or _confirmed_ids(fleet.surveys.values())), new_id)
 
     own = [record for record in (stored, *copies) if record.id in ("", record_id)]
@@ -345,5 +343,5 @@ def _is_folder(key: str) -> bool:
     return key[0] == "/"
 
 
-def _latest(values: dict[str, _T], count: int) -> dict[str, _T]:
+def _latest[T](values: dict[str, T], count: int) -> dict[str, T]:
     return dict(list(values.items())[-count:])

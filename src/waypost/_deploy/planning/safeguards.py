@@ -96,15 +96,22 @@ def _alive_elsewhere(fleet: Fleet, record: ApplicationRecord) -> dict[str, list[
     return elsewhere
 
 
+def check_cluster_version(state: ApplicationState) -> None:
+    """Raise ``Rejected`` if the registry cannot store all that a deploy records."""
+    if state.cluster_version < V2:
+        raise Rejected(
+            f"A deploy needs cluster version {V2}, but the cluster has version "
+            f"{state.cluster_version}. Upgrade all nodes, and run 'waypost cluster upgrade'."
+        )
+
+
 def check_room(state: ApplicationState) -> None:
     """Raise ``Rejected`` if the registry cannot store the record of a new application."""
-    if not state.is_full:
-        return
-
-    fix = "End one with 'waypost deploy --remove'"
-    if state.cluster_version < V2:
-        fix += ". A removed one makes room only after 'waypost cluster upgrade'"
-    raise Rejected(f"The registry has the records of {APPLICATIONS_MAX} applications. {fix}.")
+    if state.is_full:
+        raise Rejected(
+            f"The registry has the records of {APPLICATIONS_MAX} applications. End one with "
+            "'waypost deploy --remove'."
+        )
 
 
 def check_location(record: ApplicationRecord, folder: str) -> None:

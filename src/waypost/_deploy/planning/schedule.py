@@ -6,12 +6,10 @@ never continue after their latest yield.
 """
 
 from collections.abc import Callable, Generator, Sequence
-from typing import Final, Literal, TypeAlias, TypeVar
+from typing import Final, Literal
 
 from waypost._deploy.planning.plan import Plan
 from waypost._deploy.planning.step import Step
-
-_T = TypeVar("_T")
 
 GATHER: Final = "gather"
 """A step yields this to continue without a pause, once the other steps have had their turn.
@@ -19,7 +17,7 @@ GATHER: Final = "gather"
 The steps that gather in the same turn form a wave, and can share a slow request to a machine.
 """
 
-Waiting: TypeAlias = Generator[Literal["gather"] | None, None, _T]
+type Waiting[T] = Generator[Literal["gather"] | None, None, T]
 """A procedure that yields whenever it has to wait, and then returns a result."""
 
 
@@ -63,13 +61,13 @@ class Schedule:
             self._pause()
             unfinished = self._take_turns(unfinished, perform)
 
-    def wait_for(self, procedure: Waiting[_T]) -> _T:
+    def wait_for[T](self, procedure: Waiting[T]) -> T:
         """Run a procedure that is not a step, and return its result."""
         while True:
             try:
                 next(procedure)
             except StopIteration as end:
-                result: _T = end.value
+                result: T = end.value
                 return result
             self._pause()
 

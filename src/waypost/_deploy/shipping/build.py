@@ -22,6 +22,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final, Literal
+lazy import pwd
 
 import msgspec
 
@@ -29,7 +30,8 @@ from waypost._application.files import DEFAULT_FILE
 from waypost._application.variables import ENV_FILE, env_file_name
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
-from waypost._deploy.on_machine import neighbors, survey
+from waypost._deploy.on_machine import neighbors
+from waypost._deploy.on_machine.search_paths import SearchPaths
 from waypost._deploy.systemctl import UnitState, states_of, systemctl
 from waypost.errors import Rejected
 
@@ -136,6 +138,7 @@ class Build:
         self._root = root
         self._source = source
         self._folder = Path(folder)
+        self._search_path = SearchPaths(root, source, command).of_build(self._folder)
         self._timeout_s = timeout_s
         self._output = Output(variables.values())
         self._protected = _protected_files(self._folder, source)
@@ -180,7 +183,6 @@ class Build:
     def _start(self, script: bytes) -> int:
         """Start the unit, and return the descriptor from which to read its output."""
         assert sys.platform != "win32"
-        import pwd
 
         unit = _unit_of(self._source)
         user = pwd.getpwnam(units.builder_of(self._source))
@@ -232,7 +234,7 @@ class Build:
             f"StandardInput=file:{streams}/input",
             f"StandardOutput=file:{streams}/output",
             f"Environment=HOME={cache}",
-            f"Environment=PATH={survey.search_path_of(self._folder)}",
+            f"Environment=PATH={self._search_path}",
             "Environment=PYTHONUNBUFFERED=1",
             # By default, uv warns that it cannot link to its cache, and downloads a missing Python
             # to the home folder, which no program can read.

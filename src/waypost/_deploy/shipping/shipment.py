@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
-from typing import Final, NamedTuple, Self, TypeVar
+from typing import Final, NamedTuple, Self
 
 from msgspec.structs import replace
 
@@ -34,15 +34,12 @@ from waypost._deploy.shipping.receiver import History, Receiver, Unfinished
 from waypost._deploy.shipping.selection import Selection
 from waypost._deploy.shipping.variables import hash_of, read_variables, share_of
 from waypost._protocol.native.applications import ApplicationRecord
-from waypost._protocol.versions import V2
 from waypost._user_files import read_user_file
 from waypost.errors import Invalid, Rejected, WaypostError
 
 _NAME_DIGITS: Final = 12
 """The length of a release's name. Two of a thousand releases are equal once in 500 million."""
 _KEPT_RELEASES: Final = 5
-
-_T = TypeVar("_T")
 
 
 class BuildFailed(Rejected):
@@ -102,11 +99,7 @@ class Shipment:
         history = self._lead.history()
         if history is None:
             raise lead_without_node(names[0])
-        if history.state.cluster_version < V2:
-            raise Rejected(
-                "--from needs cluster version 2. Upgrade all nodes, and run 'waypost cluster "
-                "upgrade'."
-            )
+        safeguards.check_cluster_version(history.state)
         self._history = history
         self._record = _record_in(history, project.source)
         if not options.is_same_application:
@@ -440,27 +433,27 @@ def _record_in(history: History, source: str) -> ApplicationRecord:
     return history.copy if is_foreign else repaired(stored, [history.copy])
 
 
-def _on_each(
+def _on_each[T](
     machines: dict[str, Receiver],
-    work: Callable[[str, Receiver], _T],
+    work: Callable[[str, Receiver], T],
     show_wait: Callable[[], None] = lambda: None,
-) -> list[_T]:
+) -> list[T]:
     """Work on some machines at once, and return the results, or raise the first machine's error.
 
     An executor would make Ctrl-C wait for its threads, which end only with their connections.
     """
 
-    def run(name: str, outcome: queue.SimpleQueue[tuple[_T] | Exception]) -> None:
+    def run(name: str, outcome: queue.SimpleQueue[tuple[T] | Exception]) -> None:
         try:
             outcome.put((work(name, machines[name]),))
         except Exception as error:  # noqa: BLE001  (the caller raises it)
             outcome.put(error)
 
-    outcomes = {name: queue.SimpleQueue[tuple[_T] | Exception]() for name in machines}
+    outcomes = {name: queue.SimpleQueue[tuple[T] | Exception]() for name in machines}
     for name, outcome in outcomes.items():
         in_background(run, name, outcome)
 
-    received = list[tuple[_T] | Exception]()
+    received = list[tuple[T] | Exception]()
     for outcome in outcomes.values():
         while True:
             with suppress(queue.Empty):
@@ -468,7 +461,7 @@ def _on_each(
                 break
             show_wait()
 
-    results = list[_T]()
+    results = list[T]()
     for result in received:
         if isinstance(result, Exception):
             raise result
