@@ -6,7 +6,8 @@ test in ``UPGRADES``, and ``TESTS``. No test gets both markers. Outside ``UPGRAD
 the marker ``prove`` gets neither.
 
 Each test with real processes costs time and can fail on a busy machine, so list only one for each
-thing that users run. It must not download anything.
+thing that users run. It must not download anything, except the libraries with which the upgrade
+test runs earlier releases on Debian's Python.
 """
 
 import functools

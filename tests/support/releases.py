@@ -1,6 +1,7 @@
 """Install the earlier releases of Waypost from the repository's history.
 
 A release runs with the libraries of the current environment, so installing it needs no network.
+Only ``libraries_for`` downloads, once.
 """
 
 import compileall
@@ -24,8 +25,10 @@ RELEASES: Final = (
     "910f99e7261ee90ee41de5aa44acb08f3baf35ed",  # 1.1.0
 )
 """The commit of each earlier release, oldest first. This build must open what they have stored."""
-MIXABLE: Final = RELEASES[1:]
-"""The releases whose nodes and clients must work together with this build: all but the first."""
+PREVIOUS: Final = RELEASES[-1]
+"""The only release whose nodes must run beside this build, at its newest cluster version."""
+CLIENTS: Final = RELEASES[1:]
+"""The releases whose clients must work with this build: all but the first."""
 
 
 def short(commit: str) -> str:
@@ -52,7 +55,6 @@ def installed(commit: str) -> Path:
     def install(directory: Path) -> None:
         archive = git(commit, "archive", f"{commit}:src")
         with tarfile.open(fileobj=io.BytesIO(archive)) as files:
-            files.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
             files.extractall(directory)
         (directory / "waypost/_protocol/commit.txt").write_text(f"{full_commit[:8]}\n")
         compileall.compile_dir(directory, quiet=1)
@@ -79,6 +81,20 @@ def python(commit: str) -> str:
         _share(directory)
 
     return str(cached([str(package), sys.executable, *libraries], create) / "bin/python")
+
+
+def libraries_for(commit: str, interpreter: str) -> Path:
+    """Return a directory with the libraries that a release has locked, for another Python."""
+
+    def install(directory: Path) -> None:
+        (locked := directory / "locked.txt").write_bytes(lock)
+        pip = [sys.executable, "-m", "pip", "--python", interpreter, "install", "--quiet"]
+        subprocess.run([*pip, "--no-deps", "--target", directory, "-r", locked], check=True)
+        _share(directory)
+
+    lock = git(commit, "show", f"{commit}:requirements/image.txt")
+    version = subprocess.check_output([interpreter, "-VV"], text=True)
+    return cached(["libraries", commit, version], install)
 
 
 def command(commit: str) -> list[str]:

@@ -53,7 +53,7 @@ def results_of(process: Process) -> list[list[dict[str, Any]]]:
     return logs
 
 
-@pytest.mark.parametrize("release", releases.MIXABLE, ids=releases.short)
+@pytest.mark.parametrize("release", releases.RELEASES[1:], ids=releases.short)
 def test_rules_of_a_released_cluster_version_never_change(release: str) -> None:
     """If this fails, keep the old behavior while ``catalog.version`` is that of the release."""
     old_python = releases.python(release)

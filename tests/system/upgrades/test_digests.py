@@ -77,7 +77,7 @@ timeout = "1h"
 _PRELUDE: Final = "import json, sys"
 _IN_FORMAT_1: Final = """
 from waypost._cli.deploy import survey
-survey._require_readable = lambda path: None
+survey._require_readable = lambda path, **options: None
 release = survey.read_release(sys.argv[1], "m1")
 print(json.dumps({name: [survey.local_of(release, name).digest] for name in release.programs}))
 """
@@ -86,7 +86,7 @@ try:
     from waypost._deploy.on_machine import survey
 except ImportError:
     from waypost._deploy import survey
-survey._require_readable = lambda path: None
+survey._require_readable = lambda path, **options: None
 release = survey.read_release(sys.argv[1], "m1")
 specs = {name: survey.local_spec_of(release, name, has_data_folder=False) for name in release.programs}
 print(json.dumps({name: [spec.digest, *getattr(spec, "earlier_digests", ())] for name, spec in specs.items()}))
@@ -105,7 +105,7 @@ def write_release(folder: Path, text: str) -> None:
     (folder / ".env").write_text("SECRET='a b'\nTOKEN=t\nCOUNT=2\nUNUSED=1\n")
 
 
-@pytest.mark.parametrize("commit", releases.MIXABLE, ids=releases.short)
+@pytest.mark.parametrize("commit", releases.RELEASES[1:], ids=releases.short)
 def test_hashes_are_those_of_the_release(commit: str, tmp_path: Path) -> None:
     write_release(tmp_path, _FILE + _SINCE_THE_RECORD)
 

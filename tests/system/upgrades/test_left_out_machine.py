@@ -1,4 +1,4 @@
-"""A machine that a deploy leaves out loses its certificate, at an inbound proxy of any build."""
+"""A machine that a deploy leaves out loses its certificate, at an old or a new inbound proxy."""
 
 import asyncio
 import http.client
@@ -25,7 +25,7 @@ from waypost._client.consumer.certificate import Certificate
 from waypost._client.machine_tokens import obtain_token
 from waypost._protocol.native.applications import Departure
 
-OLD = releases.MIXABLE[0]
+OLD = releases.PREVIOUS
 
 
 class Site:
@@ -102,8 +102,6 @@ def test_only_the_left_out_machine_loses_its_calls(tmp_path: Path, build: str) -
         calls = pool.submit(count_calls, ports["staying"], stop)
 
         try:
-            before_upgrade = lasting_connection(site.port, site.context_of("staying"))
-            registry.succeed(NEW, "cluster upgrade")
             poll_until(
                 lambda: all("/" in site.certificates_of(name)[0].signed.stamp for name in machines),
                 "each machine has a certificate of its own",
@@ -123,7 +121,7 @@ def test_only_the_left_out_machine_loses_its_calls(tmp_path: Path, build: str) -
             with closing(lasting.pop("left-out")) as ended, pytest.raises(OSError):
                 # CPython 3.15.1 would raise the error again for the thread's next TLS connection.
                 pool.submit(read, ended).result()
-            for connection in before_upgrade, *lasting.values():
+            for connection in lasting.values():
                 with closing(connection):
                     assert read(connection) == b"secret"
             assert exchange(site.port, context=contexts["finishing"]).endswith(b"secret")

@@ -1,4 +1,4 @@
-"""Nodes and commands of a real release work together with this build, until the version rises."""
+"""The previous release's nodes work beside this build, and so do the clients of earlier ones."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from tests.support.waiting import poll_until
 from tests.system.upgrades.registries import NEW, Registry, losses
 from waypost._protocol.versions import NEWEST
 
-pytestmark = pytest.mark.parametrize("release", releases.MIXABLE, ids=releases.short)
+previous_release = pytest.mark.parametrize("release", [releases.PREVIOUS], ids=releases.short)
 
 LONE_INSTANCE = {"host": "127.1.0.2", "port": 7100, "ttl": 0}
 READING_COMMANDS = (
@@ -32,6 +32,7 @@ READING_COMMANDS = (
 )
 
 
+@previous_release
 def test_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, release: str) -> None:
     with Registry(tmp_path, "abc").start(a=release, b=release, c=release) as registry:
         version = registry.status()["cluster_version"]
@@ -60,6 +61,7 @@ def test_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, releas
 
 
 @pytest.mark.parametrize("old_node", "ac")
+@previous_release
 def test_new_cluster_of_mixed_builds_keeps_its_old_node(
     tmp_path: Path, release: str, old_node: str
 ) -> None:
@@ -72,6 +74,7 @@ def test_new_cluster_of_mixed_builds_keeps_its_old_node(
         assert registry.status("b")["cluster_version"] == releases.cluster_version(release)
 
 
+@previous_release
 def test_new_node_joins_a_release_without_raising_its_version(tmp_path: Path, release: str) -> None:
     with Registry(tmp_path).start(a=release) as registry:
         version = registry.status()["cluster_version"]
@@ -83,6 +86,7 @@ def test_new_node_joins_a_release_without_raising_its_version(tmp_path: Path, re
         assert registry.status("b")["cluster_version"] == version
 
 
+@pytest.mark.parametrize("release", releases.CLIENTS, ids=releases.short)
 def test_released_commands_work_with_a_node_of_the_newest_version(
     tmp_path: Path, release: str
 ) -> None:
@@ -98,9 +102,10 @@ def test_released_commands_work_with_a_node_of_the_newest_version(
             assert "Traceback" not in result.err, (line, result)
 
 
-def test_release_is_refused_once_the_version_is_raised(tmp_path: Path, release: str) -> None:
-    if releases.cluster_version(release) == NEWEST:
-        pytest.skip("no cluster version has been added since this release")
+def test_release_is_refused_once_the_version_is_raised(tmp_path: Path) -> None:
+    release = next(
+        each for each in reversed(releases.RELEASES) if releases.cluster_version(each) < NEWEST
+    )
 
     with Registry(tmp_path).start(a=release) as registry:
         registry.request("services/shop/instances/i-1", "PUT", LONE_INSTANCE)

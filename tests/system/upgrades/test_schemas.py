@@ -8,7 +8,7 @@ import pytest
 from tests.support import releases, schemas
 from tests.support.processes import run_process
 
-mixable = pytest.mark.parametrize("release", releases.MIXABLE, ids=releases.short)
+later_releases = pytest.mark.parametrize("release", releases.CLIENTS, ids=releases.short)
 
 
 @cache
@@ -24,21 +24,21 @@ def current() -> schemas.Schema:
     return schemas.describe()
 
 
-@mixable
+@later_releases
 def test_new_stored_types_declare_a_cluster_version(release: str, current: schemas.Schema) -> None:
     differences = schemas.stored_differences(schemas_of(release), current)
 
     assert differences == [], "See src/waypost/_protocol/versioned.py."
 
 
-@mixable
+@later_releases
 def test_released_clients_can_decode_every_response(release: str, current: schemas.Schema) -> None:
     differences = schemas.message_differences(schemas_of(release), current, "responses")
 
     assert differences == [], "Keep each field and its type, and add a new field instead."
 
 
-@mixable
+@later_releases
 def test_requests_of_released_clients_can_be_decoded(release: str, current: schemas.Schema) -> None:
     differences = schemas.message_differences(schemas_of(release), current, "requests")
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support import releases
 from tests.system.upgrades.registries import NEW, Registry, losses
-from waypost._protocol.versions import NEWEST, V1
+from waypost._protocol.versions import NEWEST, V1, V2
 
 every_release = pytest.mark.parametrize("release", releases.RELEASES, ids=releases.short)
 PARTS = ("saved", "logged")
@@ -48,13 +48,28 @@ def test_directory_and_backup_keep_everything(tmp_path: Path, release: str) -> N
         restore(registry, NEW, "old.snap")
         check(NEW)
 
-        if release in releases.MIXABLE:
+        if release == releases.PREVIOUS:
             registry.succeed(NEW, "snapshot save new.snap")
             registry.start(a=release)
             check(release)
 
             restore(registry, release, "new.snap")
             check(release)
+
+
+def test_data_of_cluster_version_1_is_backed_up_and_upgraded(tmp_path: Path) -> None:
+    release = releases.RELEASES[1]
+    with Registry(tmp_path).start(a=release) as registry:
+        registry.fill(release, "shop")
+        before = registry.contents("shop")
+
+        registry.start(a=NEW).succeed(NEW, "snapshot save new.snap")
+        restore(registry, NEW, "new.snap")
+        assert registry.status()["cluster_version"] == V1
+        assert "waypost cluster upgrade" in registry.succeed(NEW, "status").out
+
+        assert registry.succeed(NEW, "cluster upgrade").json == {"cluster_version": NEWEST}
+        assert losses(before, registry.contents("shop")) == []
 
 
 @every_release
@@ -68,7 +83,7 @@ def test_keys_in_etcd_keep_everything(tmp_path: Path, etcd_endpoint: str, releas
         assert losses(before, registry.contents("shop")) == []
         registry.succeed(NEW, "resolve shop", token="shop.token")
 
-        if release in releases.MIXABLE:
+        if release == releases.PREVIOUS:
             registry.fill(NEW, "later")
             before = registry.contents("shop", "later")
             registry.start(a=release)
@@ -76,7 +91,7 @@ def test_keys_in_etcd_keep_everything(tmp_path: Path, etcd_endpoint: str, releas
 
 
 @pytest.mark.parametrize(
-    ("creator", "version"), [(releases.MIXABLE[0], V1), (NEW, NEWEST)], ids=["release", "new"]
+    ("creator", "version"), [(releases.PREVIOUS, V2), (NEW, NEWEST)], ids=["release", "new"]
 )
 def test_registry_in_etcd_starts_with_the_version_of_its_creator(
     tmp_path: Path, etcd_endpoint: str, creator: str, version: int

@@ -43,7 +43,7 @@ class Handler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers["Content-Length"]))
         if FAULT == "errors":
             self.respond(500, "faulty")
-        elif ROLE == "db":
+        elif ROLE in ("db", "store"):
             self.respond(200, str(append("STATE_DIRECTORY", "rows")))
         elif ROLE == "api":
             self.respond(200 if int(self.path[1:]) <= int(RELEASE[1:]) else 404, "")

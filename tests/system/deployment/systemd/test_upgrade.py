@@ -1,19 +1,22 @@
-"""An application that an earlier release has deployed, after the upgrade of Waypost."""
+"""The changelog's upgrade of an application that the previous release runs on Debian's Python."""
 
 import json
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.support import releases
-from tests.support.systemd_machines import PYTHON, Machine, booted
+from tests.support.systemd_machines import Machine, booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import PROGRAM
 
 pytestmark = pytest.mark.timeout(600)
 
-_OLD_PYTHON = "/opt/old/bin/python"
+_SYSTEM_PYTHON = "/usr/bin/python3"
+_OLD, _NEW = "/opt/waypost", "/opt/waypost-2"
+# Debian has no 'python', so api gets that of Waypost.
 _FILE = f"""
 source = "shop"
 
@@ -21,25 +24,31 @@ source = "shop"
 mtls = "enforced"
 
 [services.db.run]
-command = "{PYTHON} -I {PROGRAM} store"
+command = "python3 -I {PROGRAM} store"
 data = true
 version = "7"
 drain = "1s"
 
 [jobs.migrate]
-command = "{PYTHON} -I {PROGRAM} migrate"
+command = "python3 -I {PROGRAM} migrate"
 upstreams = {{ DB = "http://db.waypost" }}
 
 [jobs.seed]
-command = "{PYTHON} -I {PROGRAM} migrate"
+command = "python3 -I {PROGRAM} migrate"
 version = "1"
 
 [services.api]
 rollout = {{ automatic = false }}
 
 [services.api.run]
-command = "{PYTHON} -I {PROGRAM} api"
+command = "python -I {PROGRAM} gateway"
+upstreams = {{ NEXT = "http://db.waypost" }}
 drain = "1s"
+
+[workers.customer]
+command = ["sh", "-c", "exec python3 -I {PROGRAM} customer $API 15000 >>$HOME/calls"]
+upstreams = {{ API = "http://api.waypost" }}
+version = "1"
 
 [jobs.report]
 command = "true"
@@ -48,17 +57,23 @@ schedule = "03:00"
 
 
 def install_release(machine: Machine, commit: str) -> None:
-    """Put a release into /opt/old, beside this build in /opt/waypost."""
-    old = machine.disk / "opt/old"
-    shutil.copytree(machine.disk / "opt/waypost", old, symlinks=True)
-    shutil.copytree(releases.installed(commit), old / "sources")
-    (paths,) = old.glob("lib/*/site-packages/checkout.pth")
-    paths.write_text(paths.read_text().replace("/opt/sources", "/opt/old/sources"))
-    shutil.copy(old / "sources/waypost.pth", paths.with_name("waypost.pth"))
+    """Move this build to its new folder, and install a release as its own guide did."""
+    old = machine.disk / _OLD.lstrip("/")
+    old.rename(machine.disk / _NEW.lstrip("/"))
+    subprocess.run([_SYSTEM_PYTHON, "-m", "venv", "--without-pip", old], check=True)
+
+    (packages,) = old.glob("lib/*/site-packages")
+    for part in (
+        releases.libraries_for(commit, _SYSTEM_PYTHON),
+        releases.installed(commit),
+    ):
+        subprocess.run(["cp", "--archive", f"{part}/.", packages], check=True)
+    subprocess.run([_SYSTEM_PYTHON, "-m", "compileall", "-q", packages / "waypost"], check=True)
 
 
-def use_build(machine: Machine, python: str, options: str = "") -> None:
-    machine.write("/usr/local/bin/waypost", f'#!/bin/sh\nexec {python} -P -m waypost "$@"\n', 0o755)
+def use_build(machine: Machine, folder: str, options: str = "") -> None:
+    script = f'#!/bin/sh\nexec {folder}/bin/python -P -m waypost "$@"\n'
+    machine.write("/usr/local/bin/waypost", script, 0o755)
     machine.run(f"waypost serve --install {options}")
 
 
@@ -76,51 +91,76 @@ def healthy_programs(machine: Machine) -> set[str]:
     return {row["program"] for row in application["placements"] if row["state"] == "healthy"}
 
 
-def build_of_database(machine: Machine) -> str:
-    pid = machine.run("systemctl show --property=MainPID --value 'shop-db@*'")
-    return machine.run(f"tr '\\0' '\\n' </proc/{pid}/cmdline").split()[0]
+def main_process(machine: Machine, program: str) -> str:
+    return machine.run(f"systemctl show --property=MainPID --value 'shop-{program}@*'")
 
 
-@pytest.mark.parametrize("commit", releases.RELEASES, ids=releases.short)
-def test_upgrade_changes_no_version_and_repeats_no_job(commit: str, tmp_path: Path) -> None:
+def build_of(machine: Machine, program: str) -> str:
+    command = machine.run(f"tr '\\0' ' ' </proc/{main_process(machine, program)}/cmdline")
+    return command.partition("/bin/python")[0]
+
+
+def interpreter_of_api(machine: Machine) -> str:
+    return machine.run("readlink /proc/$(pgrep --newest --full 'program.py gateway$')/exe")
+
+
+def await_calls(machine: Machine) -> list[str]:
+    """Wait for ten more calls of the customer, and return the statuses of all."""
+    file = machine.disk / "var/cache/shop-customer/calls"
+    count = len(file.read_text().splitlines())
+    poll_until(lambda: len(file.read_text().splitlines()) >= count + 10, "the customer calls")
+    return [line[:3] for line in file.read_text().split("\n")[:-1]]
+
+
+def test_upgrade_fails_no_call_and_repeats_no_job(tmp_path: Path) -> None:
     with booted(tmp_path, ["m1"]) as (m1,):
         m1.write(PROGRAM, Path(__file__).with_name("program.py").read_text())
-        for name in "r1", "r2", "r3":
+        for name in "r1", "r2":
             m1.write(f"/srv/shop/{name}/services.toml", _FILE)
 
-        install_release(m1, commit)
-        use_build(m1, _OLD_PYTHON, f"--host {m1.address}")
-        m1.run("waypost deploy /srv/shop/r1; waypost deploy /srv/shop/r2")
-        assert starts(m1) == {"db": 1, "migrate": 2, "seed": 1}
+        install_release(m1, releases.PREVIOUS)
+        use_build(m1, _OLD, f"--host {m1.address}")
+        m1.run("waypost deploy /srv/shop/r1")
+        await_calls(m1)
+        database, system_python = main_process(m1, "db"), m1.run(f"realpath {_SYSTEM_PYTHON}")
+        assert interpreter_of_api(m1) == system_python
 
-        use_build(m1, PYTHON)
-        output = m1.run("waypost deploy /srv/shop/r2")
-        assert (output.count(": unchanged"), output.count(": done before")) == (3, 2), output
+        m1.run("waypost cluster upgrade")
+        use_build(m1, _NEW)
+        await_calls(m1)
+        output = m1.run("waypost deploy /srv/shop/r1")
+        assert (output.count(": unchanged"), output.count(": done before")) == (4, 2), output
+        assert starts(m1) == {"db": 1, "migrate": 1, "seed": 1}
         assert m1.run("waypost exec seed -- echo entered") == "entered"
-        assert "/opt/old" not in m1.run("cat /etc/systemd/system/shop-*.*")
 
-        # The database still runs the earlier build, also under the rules of the new version.
-        m1.run("waypost cluster upgrade; waypost deploy /srv/shop/r3")
+        m1.run("waypost cluster upgrade; waypost deploy /srv/shop/r2")
+        assert interpreter_of_api(m1) == system_python
         assert "earlier release" in m1.run("waypost deploy /srv/shop/r1")
-        assert starts(m1) == {"db": 1, "migrate": 3, "seed": 1}
-        assert build_of_database(m1) == _OLD_PYTHON
+        assert starts(m1) == {"db": 1, "migrate": 2, "seed": 1}
+        assert (main_process(m1, "db"), build_of(m1, "db")) == (database, _OLD)
+        assert set(await_calls(m1)) == {"200"}
 
-        # Its own port is closed to the other programs, although it has not restarted.
+        # The database's own port is still closed to the other programs.
         port = m1.run("grep -ho 'PORT=[0-9]*' /etc/systemd/system/shop-db@*").removeprefix("PORT=")
         connect = f"bash -c ': </dev/tcp/127.0.0.1/{port}'"
         m1.run(connect)
         assert "refused" in m1.attempt(f"waypost exec api -- {connect}").err
 
+        # The guide's search shows that api still needs the old folder, but only for its Python.
+        needing = m1.run(f"grep -rl {_OLD}/ /etc/systemd/system /var/lib/waypost-deploy").split()
+        assert {Path(file).name.partition("@")[0] for file in needing} == {"shop-api"}
         m1.cut_power()
-        shutil.rmtree(m1.disk / "opt/old")
+        shutil.rmtree(m1.disk / _OLD.lstrip("/") / "lib")
         m1.boot()
-        poll_until(lambda: starts(m1)["db"] == 2 and healthy_programs(m1) == {"api", "db"})
-        assert starts(m1) == {"db": 2, "migrate": 3, "seed": 1}
-        assert build_of_database(m1) == PYTHON
+        poll_until(lambda: starts(m1)["db"] == 2 and healthy_programs(m1) >= {"api", "db"})
+        poll_until(lambda: await_calls(m1)[-1] == "200", "the calls succeed again")
+        assert starts(m1) == {"db": 2, "migrate": 2, "seed": 1}
+        assert {build_of(m1, name) for name in ("db", "api", "customer")} == {_NEW}
+        assert interpreter_of_api(m1) == system_python
 
 
-@pytest.mark.parametrize("commit", releases.RELEASES, ids=releases.short)
-def test_upgrade_changes_no_secret(commit: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", releases.RELEASES[:2], ids=releases.short)
+def test_upgrade_from_the_former_grammar_changes_no_secret(commit: str, tmp_path: Path) -> None:
     file = """
 source = "shop"
 [jobs.show]
@@ -135,12 +175,14 @@ env = { A = "$A" }
             m1.write(f"/srv/shop/{name}/.env", line, 0o600)
 
         install_release(m1, commit)
-        use_build(m1, _OLD_PYTHON, f"--host {m1.address}")
+        use_build(m1, _OLD, f"--host {m1.address}")
         m1.run("waypost deploy /srv/shop/r1")
         in_use = m1.run("cat /var/cache/shop-show/got")
         assert in_use == r"it's\$1"
 
-        use_build(m1, PYTHON)
+        use_build(m1, _NEW)
+        assert "cluster upgrade" in m1.attempt("waypost deploy /srv/shop/r2").err
+        m1.run("waypost cluster upgrade")
         assert "another value for A" in m1.attempt("waypost deploy /srv/shop/r1").err
         m1.run("waypost deploy /srv/shop/r2")
         assert m1.run("cat /var/cache/shop-show/got") == in_use
