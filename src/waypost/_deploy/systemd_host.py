@@ -214,11 +214,11 @@ def unreachable_part(path: Path, has_group_of: PurePath | None = None) -> Path |
     The user can enter the folders directly inside ``has_group_of``, through their groups.
     """
     here = Path("/")
-    parts = list(path.absolute().parts)
+    parts: list[str] = list(path.absolute().parts)
     links = 0
 
     while parts:
-        step = Path(os.path.normpath(here / parts.pop(0)))  # ``here`` contains no symlink.
+        step: Path = Path(os.path.normpath(here / parts.pop(0)))  # ``here`` contains no symlink.
         try:
             mode = step.lstat().st_mode
         except OSError:

@@ -5,14 +5,12 @@ import http.client
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from tests.support.namespaces import Network
 from tests.support.processes import Cli, Process
 from tests.system.deployment.plain_consumers import HTTP_PORT, request
 from tests.system.deployment.programs import Program
-
-T = TypeVar("T")
 
 WAIT_S: Final = 120.0
 """Only a failing step waits this long, so the timeout can allow for a very busy machine."""
@@ -20,7 +18,7 @@ _POLL_S: Final = 0.5
 """The conditions send several requests each, so frequent polling would add much load."""
 
 
-def poll(condition: Callable[[], T], timeout_s: float) -> T:
+def poll[T](condition: Callable[[], T], timeout_s: float) -> T:
     """Return the first true result of a function, or its last result after a timeout."""
     deadline = time.monotonic() + timeout_s
     while not (result := condition()) and time.monotonic() < deadline:
@@ -28,7 +26,7 @@ def poll(condition: Callable[[], T], timeout_s: float) -> T:
     return result
 
 
-def wait_for(condition: Callable[[], T], description: str) -> T:
+def wait_for[T](condition: Callable[[], T], description: str) -> T:
     """Return the first true result of a function, or raise ``AssertionError``."""
     result = poll(condition, WAIT_S)
     assert result, f"Waited {WAIT_S:g} s in vain until {description}."

@@ -88,4 +88,4 @@ def _needs(text: str, folder: str, before: str) -> bool:
 
     names = set(_COMMAND_NAME.findall(text))
     commands = [name for name in names if shutil.which(name, path=folder)]
-    return not all(shutil.which(name, path=before) for name in commands)
+    return any(shutil.which(name, path=before) is None for name in commands)
