@@ -45,7 +45,10 @@ PROGRAMS = {
 @pytest.fixture(scope="module")
 def packages() -> Path:
     assert f"LiteLLM {VERSION}" in PAGE.text
-    return from_pypi(f"litellm[proxy]=={VERSION}")
+    directory = from_pypi(f"litellm[proxy]=={VERSION}")
+    # As a namespace package, LiteLLM's OpenTelemetry would mix with the newer one of the tests.
+    (directory / "opentelemetry/__init__.py").touch()
+    return directory
 
 
 @pytest.fixture(scope="module")
