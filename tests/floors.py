@@ -42,7 +42,7 @@ TEST_TOOLS = (
     "psutil",
     "starlette",
     "websockets",
-    "xds-protos==1.58.0",  # Newer versions would upgrade grpcio and protobuf.
+    "xds-protos==1.66.0",  # Newer versions would upgrade protobuf.
 )
 NEEDS_FRAMEWORKS = (
     "tests/system/integrations/test_asgi_hook.py",

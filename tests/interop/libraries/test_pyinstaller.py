@@ -4,6 +4,7 @@ import ast
 import os
 import subprocess
 import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,14 @@ from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import allow_downloads, guard_environment
 from tests.support.paths import copy_of_project
 
-pytestmark = pytest.mark.timeout(900)
+_LIBPYTHON = Path(*sysconfig.get_config_vars("LIBDIR", "INSTSONAME"))
+pytestmark = [
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(
+        not _LIBPYTHON.exists(),
+        reason="PyInstaller needs libpython, which conda-forge's CPython 3.15 lacks",
+    ),
+]
 # Optional imports of the client libraries lead to these, and would triple the time of a build.
 _UNUSED = ("pytest", "_pytest", "trio", "pygments", "pydantic", "setuptools", "gunicorn")
 
