@@ -284,8 +284,7 @@ async def grpc_provider(
         server = create(threads, interceptors=[load] if load else [])
         for name in ("t.T", "t.Generic", "grpc.health.v1.Health"):
             server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(name, methods)])
-        if hasattr(server, "add_registered_method_handlers"):  # The oldest grpcio lacks it.
-            server.add_registered_method_handlers("t.T", methods)
+        server.add_registered_method_handlers("t.T", methods)
         port = server.add_insecure_port("127.0.0.1:0")
         options = {"port": port, "load": load, "registry": reports.address, "version": "7"}
         if style == "blocking":

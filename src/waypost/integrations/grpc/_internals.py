@@ -108,15 +108,15 @@ def handlers_of(server: Any) -> tuple[list[Any], dict[str, Any]] | None:
     try:
         if not isinstance(server, grpc.aio.Server):
             state = server._state
-            return state.generic_handlers, getattr(state, "registered_method_handlers", {})
+            return state.generic_handlers, state.registered_method_handlers
 
         # The fields of an asyncio server have no names outside of Cython, so find them by type. It
-        # must have one list, and at most one dictionary. Otherwise, unpacking raises ValueError.
+        # must have one list and one dictionary. Otherwise, unpacking raises ValueError.
         fields: list[Any] = gc.get_referents(vars(server)["_server"])
         lists: list[list[Any]] = [field for field in fields if type(field) is list]
         tables: list[dict[str, Any]] = [field for field in fields if type(field) is dict]
         (generic,) = lists
-        (registered,) = tables or [{}]
+        (registered,) = tables
 
         are_handlers = all(hasattr(handler, "service") for handler in generic)
         are_methods = all(hasattr(method, "unary_unary") for method in registered.values())
