@@ -6,8 +6,8 @@ from typing import Final
 
 from opentelemetry import metrics, trace
 
-from waypost import __version__
 from waypost._calls.report import CallReport, observers
+from waypost._installation import __version__
 from waypost._net.host_port import split_host_port
 
 __all__ = ["instrument"]
