@@ -387,8 +387,12 @@ class HttpConnection(asyncio.Protocol):
         task = asyncio.Task(serving, loop=self._loop, context=Context(), eager_start=True)
         if task.done():
             self._handler_ended(request, task)
-        else:
-            task.add_done_callback(partial(self._handler_ended, request), context=Context())
+            return
+
+        request.task = task
+        task.add_done_callback(partial(self._handler_ended, request), context=Context())
+        if request.is_revoked:  # That happened before the request had its task.
+            task.cancel()
 
     def _end_wait(self, _: object) -> None:
         """Handle the first request again, now that the future from ``at_once`` is done."""

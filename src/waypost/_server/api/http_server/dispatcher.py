@@ -7,7 +7,6 @@ In the authentication mode "open", no token is checked. In "mixed", tokens are c
 and in "enforced", they are required.
 """
 
-import asyncio
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from html import escape
@@ -191,7 +190,6 @@ class ApiDispatcher:
 
     async def serve(self, request: Request) -> None:
         """Authenticate a request, pass it to its API, and send the response."""
-        request.task = asyncio.current_task()  # It starts eagerly, before its creator has it.
         api = self._api_for(request)
         if self._proxies.networks:
             self._use_forwarded_address(request)
