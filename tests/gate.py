@@ -101,6 +101,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     f"{_ON_SYSTEMD}test_accidents.py": (),
     f"{_ON_SYSTEMD}test_ordinary_server.py": (),
     f"{_ON_SYSTEMD}test_neighbors.py": ("test_neighbor_is_refused_after_a_flush_and_a_reboot",),
+    "system/cli/test_run.py": ("test_older_python_is_registered_and_drained_and_has_upstreams",),
     # The local proxy
     "system/cli/test_proxy.py": ("test_proxy_serves_the_first_and_the_last_call",),
     "system/cli/test_failing_calls.py": (),

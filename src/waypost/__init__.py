@@ -234,7 +234,7 @@ class _ImportHook:
     """
 
     def __init__(self) -> None:
-        self._installation = _Installation(__path__[0])
+        self._installation = _Installation(__path__[0])  # noqa: F405
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         package, _, rest = name.partition(".")
@@ -272,17 +272,7 @@ sys.meta_path.insert(0, _ImportHook())
 
 TYPE_CHECKING = False  # Importing typing would slow the start of every program.
 if TYPE_CHECKING:
-    from waypost.integrations import aiohttp as aiohttp
-    from waypost.integrations import asgi as asgi
-    from waypost.integrations import celery as celery
-    from waypost.integrations import grpc as grpc
-    from waypost.integrations import gunicorn as gunicorn
-    from waypost.integrations import httpx as httpx
-    from waypost.integrations import httpx2 as httpx2
-    from waypost.integrations import otel as otel
-    from waypost.integrations import requests as requests
-    from waypost.integrations import urllib3 as urllib3
-    from waypost.integrations import wsgi as wsgi
+    from waypost._short_names import *  # noqa: F403  # pyright: ignore[reportMissingModuleSource]
 else:
 
     def __getattr__(name: str) -> object:

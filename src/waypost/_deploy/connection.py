@@ -30,7 +30,7 @@ from typing import IO, Any, Final, NamedTuple
 import msgspec
 from msgspec import inspect
 
-import waypost
+from waypost._installation import __version__
 from waypost._os.terminal import warn
 from waypost.errors import Rejected, Unavailable
 
@@ -255,7 +255,7 @@ def greeting_for(types: Iterable[tuple[str, Any]]) -> bytes:
     """Return this build's greeting, for a protocol that consists of some named types."""
     shapes = sorted(f"{name}: {_shape(inspect.type_info(kind))}" for name, kind in types)
     digest = hashlib.sha256("\n".join(shapes).encode()).hexdigest()[:_DIGEST_CHARS]
-    return f"waypost deploy {waypost.__version__} (messages {digest})\n".encode()
+    return f"waypost deploy {__version__} (messages {digest})\n".encode()
 
 
 def build_in(line: bytes) -> str:

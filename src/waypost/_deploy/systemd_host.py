@@ -14,9 +14,8 @@ from typing import Any, Final
 lazy import grp
 lazy import pwd
 
-import click
+import msgspec
 
-import waypost
 from waypost.errors import Rejected
 
 SYSTEMD_MIN: Final = 247
@@ -193,7 +192,7 @@ def ensure_user(name: str, comment: str, home: str | Path) -> None:
 
 def installed_files() -> list[Path]:
     """Return a file of each part of the installation that a unit's user needs to run Waypost."""
-    return [Path(file) for file in (sys.executable, os.__file__, click.__file__, waypost.__file__)]
+    return [Path(file) for file in (sys.executable, os.__file__, msgspec.__file__, __file__)]
 
 
 def private_installation(path: Path, closed: Path) -> Rejected:

@@ -44,7 +44,7 @@ def _parse_ip(host: str) -> bytes | None:
         if ":" not in host:
             return _socket.inet_aton(host)
         packed = _socket.inet_pton(_socket.AF_INET6, host.partition("%")[0])
-    except OSError, ValueError:
+    except (OSError, ValueError):
         return None
     return packed.removeprefix(bytes(10) + b"\xff\xff")
 
@@ -67,7 +67,7 @@ def _is_local(ip: bytes) -> bool:
         return False
 
 
-def _text(host: Any) -> str:
+def _text(host: "Any") -> str:
     return host.decode(errors="replace") if isinstance(host, bytes) else str(host or "")
 
 
@@ -88,7 +88,7 @@ class _UvloopFinder:
     """
 
     @classmethod
-    def find_spec(cls, name: str, *args: Any) -> Any:
+    def find_spec(cls, name: str, *args: "Any") -> "Any":
         if name != "uvloop":
             return None
         # A worker of pytest-xdist has two copies of this finder, which must not call each other.
@@ -97,7 +97,7 @@ class _UvloopFinder:
         if spec := next(filter(None, specs), None):
             execute = spec.loader.exec_module
 
-            def execute_and_guard(module: Any) -> None:
+            def execute_and_guard(module: "Any") -> None:
                 execute(module)
                 _guard_uvloop(module)
 
@@ -105,7 +105,7 @@ class _UvloopFinder:
         return spec
 
 
-def _audit(event: str, args: tuple[Any, ...]) -> None:
+def _audit(event: str, args: "tuple[Any, ...]") -> None:
     if event not in _EVENTS:
         return
     if event in _LOOKUP_EVENTS:
@@ -119,7 +119,7 @@ def _log(attempt: str) -> None:
         log.write(f"{attempt} in process {os.getpid()} ({sys.argv[0]})\n")
 
 
-def _check_lookup(host: Any) -> None:
+def _check_lookup(host: "Any") -> None:
     name = _text(host).lower().removesuffix(".")
     if name in _LOCAL_NAMES or _parse_ip(name):
         return
@@ -130,7 +130,7 @@ def _check_lookup(host: Any) -> None:
     raise _socket.gaierror(_socket.EAI_NONAME, "Name or service not known")
 
 
-def _check_address(host: Any, port: Any) -> None:
+def _check_address(host: "Any", port: "Any") -> None:
     _check_lookup(host)
     ip = _parse_ip(_text(host))
     if ip and not _is_local(ip):
@@ -138,28 +138,28 @@ def _check_address(host: Any, port: Any) -> None:
         raise OSError(errno.ENETUNREACH, "Tests may only connect to this machine")
 
 
-def _check_socket(sock: Any, address: Any, *, is_connect: bool) -> None:
+def _check_socket(sock: "Any", address: "Any", *, is_connect: bool) -> None:
     if sock.family not in (_socket.AF_INET, _socket.AF_INET6) or not address:
         return
     if not (is_connect and sock.type == _socket.SOCK_DGRAM and address[1] == _DISCARD_PORT):
         _check_address(*address[:2])
 
 
-def _guard_uvloop(uvloop: Any) -> None:
+def _guard_uvloop(uvloop: "Any") -> None:
     """Wrap the methods of uvloop that bypass the ``socket`` module and its audit events."""
 
-    def connection(_: Any = None, host: Any = None, port: Any = None, **__: Any) -> None:
+    def connection(_: "Any" = None, host: "Any" = None, port: "Any" = None, **__: "Any") -> None:
         _check_address(host, port)
 
-    def datagrams(*args: Any, remote_addr: Any = None, **_: Any) -> None:
+    def datagrams(*args: "Any", remote_addr: "Any" = None, **_: "Any") -> None:
         address = args[2] if len(args) > 2 else remote_addr
         if isinstance(address, tuple):
             _check_address(*address[:2])
 
-    def lookup(host: Any, *_: Any, **__: Any) -> None:
+    def lookup(host: "Any", *_: "Any", **__: "Any") -> None:
         _check_lookup(host)
 
-    def connect(sock: Any, address: Any) -> None:
+    def connect(sock: "Any", address: "Any") -> None:
         _check_socket(sock, address, is_connect=True)
 
     _check_before(uvloop.Loop, "create_connection", connection)
@@ -168,11 +168,11 @@ def _guard_uvloop(uvloop: Any) -> None:
     _check_before(uvloop.Loop, "sock_connect", connect)
 
 
-def _check_before(loop_class: type, name: str, check: Any) -> None:
+def _check_before(loop_class: type, name: str, check: "Any") -> None:
     """Make an async method call ``check`` with its arguments first."""
     method = getattr(loop_class, name)
 
-    async def checked(loop: Any, *args: Any, **kwargs: Any) -> Any:
+    async def checked(loop: "Any", *args: "Any", **kwargs: "Any") -> "Any":
         check(*args, **kwargs)
         return await method(loop, *args, **kwargs)
 

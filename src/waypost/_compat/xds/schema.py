@@ -45,11 +45,7 @@ def _load_classes() -> dict[str, Any]:
     return {message.full_name: build(message) for message in messages}
 
 
-_CLASSES: Final = _load_classes()
-"""The message classes by full name.
-
-Unused classes are kept too, because protobuf before 4.25 crashes if one has been garbage-collected.
-"""
+_CLASSES: Final = _load_classes()  # By full name.
 _DecodeError: Final[Any] = _protobuf("message").DecodeError
 
 

@@ -22,7 +22,6 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-import waypost
 from waypost._application import differences
 from waypost._application.environments import in_environment
 from waypost._application.files import (
@@ -38,7 +37,8 @@ from waypost._client.admin import (
     request_protection,
     write_application,
 )
-from waypost._client.registry import core_of
+from waypost._client.connect import Connector, connect
+from waypost._client.registry import Registry, core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
 from waypost._deploy.messages import Outcome, Verdict
@@ -447,8 +447,8 @@ class DeployRegistry:
         header = Apply(self._release.source, prunes=True, namespace=self._release.namespace)
         return header.with_entries(entries)
 
-    def _connect(self) -> waypost.Connector:
-        return waypost.connect(self._server, namespace="", cache_dir=None)
+    def _connect(self) -> Connector:
+        return connect(self._server, namespace="", cache_dir=None)
 
 
 def _apply_command_line(release: ReleaseFolder) -> str:
@@ -503,7 +503,7 @@ async def _refuse_enforced_mtls(server: str, service: str) -> None:
 
 
 async def _refuse_rejected(
-    registry: waypost.Registry, name: str, service: str, versions: Sequence[str]
+    registry: Registry, name: str, service: str, versions: Sequence[str]
 ) -> None:
     """Raise ``Rejected`` if the registry has rejected one of some versions of a service.
 

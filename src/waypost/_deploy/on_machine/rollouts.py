@@ -13,8 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-import waypost
-from waypost._client.registry import core_of
+from waypost._client.registry import Registry, core_of
 from waypost._deploy.messages import Verdict
 from waypost._net.ip import is_loopback
 from waypost._protocol.native.diagnostics import RecentCalls
@@ -44,7 +43,7 @@ class _EarlierAttempt(NamedTuple):
     is_rejected: bool
 
 
-async def prepare_canary(registry: waypost.Registry, service: str, version: str) -> bool:
+async def prepare_canary(registry: Registry, service: str, version: str) -> bool:
     """Keep an earlier deploy of a version from deciding the canary that is about to start.
 
     Returns:
@@ -65,7 +64,7 @@ async def prepare_canary(registry: waypost.Registry, service: str, version: str)
     return False
 
 
-async def skip_canary(registry: waypost.Registry, service: str, version: str) -> None:
+async def skip_canary(registry: Registry, service: str, version: str) -> None:
     """Promote a version that needs no canary, if an earlier one was interrupted or rejected."""
     earlier = await _earlier_attempt(registry, service, version)
 
@@ -76,9 +75,7 @@ async def skip_canary(registry: waypost.Registry, service: str, version: str) ->
         await registry.promote_rollout(service, version)
 
 
-async def _earlier_attempt(
-    registry: waypost.Registry, service: str, version: str
-) -> _EarlierAttempt:
+async def _earlier_attempt(registry: Registry, service: str, version: str) -> _EarlierAttempt:
     rollout = await rollout_of(registry, service, version)
     readiness = await core_of(registry).readiness(ReadyRequest(service, version))
     return _EarlierAttempt(
@@ -88,9 +85,7 @@ async def _earlier_attempt(
     )
 
 
-async def rollout_of(
-    registry: waypost.Registry, service: str, version: str
-) -> RolloutStatus | None:
+async def rollout_of(registry: Registry, service: str, version: str) -> RolloutStatus | None:
     """Return a service's latest rollout if it is that of ``version``, or else None."""
     with suppress(UnknownRollout, UnknownService):
         rollout = await registry.rollout(service)
@@ -99,7 +94,7 @@ async def rollout_of(
     return None
 
 
-async def cancel(registry: waypost.Registry, service: str, version: str) -> None:
+async def cancel(registry: Registry, service: str, version: str) -> None:
     """End a version's rollout without a verdict, if the registry allows that now.
 
     If a killed replica is still registered, the registry cancels the rollout later by itself.
@@ -108,7 +103,7 @@ async def cancel(registry: waypost.Registry, service: str, version: str) -> None
         await core_of(registry).rollout(RolloutRequest(service, "cancel", version))
 
 
-async def promote_if_accepted(registry: waypost.Registry, rollout: RolloutStatus) -> None:
+async def promote_if_accepted(registry: Registry, rollout: RolloutStatus) -> None:
     """Complete a canceled rollout whose version is nevertheless healthy and accepted.
 
     That happens if a failed deploy cancels the canary, and the next one starts the same version
@@ -122,14 +117,14 @@ async def promote_if_accepted(registry: waypost.Registry, rollout: RolloutStatus
         await registry.promote_rollout(rollout.service, rollout.version)
 
 
-async def instances_of(registry: waypost.Registry, service: str) -> Sequence[Instance]:
+async def instances_of(registry: Registry, service: str) -> Sequence[Instance]:
     """Return all instances of a service, whatever their health, or none if it is unknown."""
     with suppress(UnknownService):
         return (await registry.resolve(service, health="any")).instances
     return ()
 
 
-async def _cancel_abandoned_rollout(registry: waypost.Registry, service: str) -> None:
+async def _cancel_abandoned_rollout(registry: Registry, service: str) -> None:
     """End the rollout that an interrupted deploy has left, which would block a promotion."""
     with suppress(UnknownRollout):
         rollout = await registry.rollout(service)
@@ -137,7 +132,7 @@ async def _cancel_abandoned_rollout(registry: waypost.Registry, service: str) ->
             await cancel(registry, service, rollout.version)
 
 
-async def _await_departure(registry: waypost.Registry, service: str, version: str) -> None:
+async def _await_departure(registry: Registry, service: str, version: str) -> None:
     """Wait until a version has no instances, but not longer than their leases last."""
     deadline_s = time.monotonic() + _LEASE_S
     while time.monotonic() < deadline_s:
@@ -147,9 +142,7 @@ async def _await_departure(registry: waypost.Registry, service: str, version: st
         await asyncio.sleep(_POLL_S)
 
 
-async def verdict_on(
-    registry: waypost.Registry, service: str, version: str, ids: Sequence[str]
-) -> Verdict:
+async def verdict_on(registry: Registry, service: str, version: str, ids: Sequence[str]) -> Verdict:
     """Combine the readiness of some instances, or of any instance if ``ids`` is empty."""
     states = set[str]()
     for instance_id in ids or [_ANY_INSTANCE]:
@@ -175,13 +168,13 @@ async def verdict_on(
     return Verdict("accepted", why=rollout.why, phase=rollout.label)
 
 
-async def recent_calls(registry: waypost.Registry, service: str) -> RecentCalls:
+async def recent_calls(registry: Registry, service: str) -> RecentCalls:
     """Return the calls to each of a service's versions that have just been reported."""
     body = await core_of(registry).inspect(Inspect("calls", service))
     return msgspec.json.decode(body, type=RecentCalls)
 
 
-async def loopback_host(registry: waypost.Registry, service: str, ids: Sequence[str]) -> str:
+async def loopback_host(registry: Registry, service: str, ids: Sequence[str]) -> str:
     """Return the host of one of some instances that has a loopback address, or ""."""
     for instance in await instances_of(registry, service):
         if instance.id in ids and is_loopback(instance.host):
@@ -190,7 +183,7 @@ async def loopback_host(registry: waypost.Registry, service: str, ids: Sequence[
 
 
 async def _is_drained_but_working(
-    registry: waypost.Registry, service: str, version: str, instance_id: str
+    registry: Registry, service: str, version: str, instance_id: str
 ) -> bool:
     """Return True if an instance is drained, but is not suspected dead and passes its checks."""
     try:
@@ -210,7 +203,7 @@ async def _is_drained_but_working(
     return False
 
 
-async def _obstacle(registry: waypost.Registry, service: str, instance_id: str) -> str:
+async def _obstacle(registry: Registry, service: str, instance_id: str) -> str:
     """Return a sentence that says why an instance is not ready."""
     with suppress(UnknownService):
         for check in (await registry.checks(service)).checks:

@@ -3,7 +3,7 @@
 From cluster version 2, a certificate that is obtained with a holder's token has the name
 ``IDENTITY@HASH@machine``, and the stamp ``STAMP/ENDED``. ``ENDED`` is the cluster time at which a
 deploy last ended that holder's certificates, or 0. An admission lists these names beside the
-identities, so an inbound proxy of Waypost 1.0 takes each machine for an identity of its own.
+identities, so an inbound proxy takes each machine for an identity of its own.
 """
 
 from collections.abc import Mapping
