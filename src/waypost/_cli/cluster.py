@@ -46,6 +46,8 @@ from waypost._server.pki.cluster_secret import (
     read_cluster_secret,
 )
 from waypost.errors import Rejected
+lazy from waypost._server.engine.etcd.registry_setup import init_registry
+lazy from waypost._server.etcd_client.client import EtcdClient
 
 _IS_RESPONDING_NODE: Final = 0
 """The ``last_contact_ms`` with which the responding node lists itself."""
@@ -106,8 +108,6 @@ def init(**options: Any) -> int | None:
 
     settings = etcd_settings(**options)
     require_server()
-    from waypost._server.engine.etcd.registry_setup import init_registry
-    from waypost._server.etcd_client.client import EtcdClient
 
     async def create() -> None:
         with closing(EtcdClient(settings)) as client:

@@ -1,9 +1,10 @@
 """The ``waypost ps`` command, which shows what should run on each machine, and what does."""
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import click
 import msgspec
+lazy from rich.text import Text
 
 import waypost
 from waypost._cli import output
@@ -19,9 +20,6 @@ from waypost._protocol.native.placements import (
 )
 from waypost._protocol.native.wire import Inspect
 from waypost.errors import Invalid
-
-if TYPE_CHECKING:
-    from rich.text import Text
 
 _HEADINGS: Final = ("MACHINE", "PROGRAM", "SHOULD RUN", "RUNS", "STATE", "AGE", "FOLDER", "BUILD")
 _STYLES: Final[dict[PlacementState, str]] = {

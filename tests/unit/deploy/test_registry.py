@@ -73,7 +73,7 @@ def _registry(
     configuration = read_configuration(file, "", env_file)
     services = {name.replace("/", "."): name for name in configuration.programs}
     return DeployRegistry(
-        address, ReleaseFolder(folder, text, configuration, {}, services, {}, env_file)
+        address, ReleaseFolder(folder, text, configuration, {}, services, {}, env_file, folder)
     )
 
 

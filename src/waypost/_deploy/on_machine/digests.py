@@ -7,7 +7,7 @@ with those of every earlier release.
 """
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -98,16 +98,11 @@ def _hashed_table(
 
 
 def scripts_of(program: LocalProgram, folder: Path) -> Iterator[Path]:
-    """Yield the release's scripts and configuration files in a program's command."""
-    return scripts_in(program.command, program.directory, folder)
-
-
-def scripts_in(words: Iterable[str], directory: Path, folder: Path) -> Iterator[Path]:
-    """Yield the text files of a release folder that some words name, relative to a directory."""
-    for word in words:
+    """Yield the release's scripts and configuration files in a command."""
+    for word in program.command:
         with suppress(OSError, ValueError):  # Most words are no path.
             _, _, value = word.rpartition("=")  # As in --config=FILE.
-            path = (directory / value).resolve()
+            path = (program.directory / value).resolve()
             is_in_release = path.is_relative_to(folder) and _BUILD_FOLDERS.isdisjoint(path.parts)
             if not (is_in_release and path.is_file()):
                 continue

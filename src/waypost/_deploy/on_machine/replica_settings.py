@@ -17,7 +17,6 @@ from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.on_machine import env_files, neighbors, reread_values
-from waypost._deploy.on_machine.search_paths import SearchPaths
 from waypost._deploy.on_machine.survey import ReleaseFolder, variables_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.on_machine.volumes import Volumes
@@ -44,7 +43,6 @@ class ReplicaSettings:
         self._files = files
         self._state = state
         self._volumes = volumes
-        self._search_paths = SearchPaths(root, release.source, release.configuration.release.build)
 
     def save_files(self, name: str, version: str) -> None:
         """Copy the definition of a version, so that no edit takes effect without a deploy."""
@@ -96,8 +94,8 @@ class ReplicaSettings:
         folder = Path(described.folder)
         options = ["--file", str(folder / DEFAULT_FILE), "--version", described.version]
         volume_user = self._volumes.user_of(name)
-        variables = variables_of(folder, self._files.account(name), program, volume_user)
-        variables["PATH"] = self._search_paths.of_program(name, program, self._release.path, folder)
+        account = self._files.account(name)
+        variables = variables_of(folder, self._release.python_folder, account, program, volume_user)
         fixed_ports = list(program_checks.fixed_ports(program))
         ports = [port for _, port in fixed_ports]
         loopback_ports = [port for key, port in fixed_ports if key.startswith("upstreams.")]

@@ -41,7 +41,9 @@ def check(release: ReleaseFolder, files: UnitFiles, state: MachineState) -> None
     for name, program in release.programs.items():
         # A new name may be that of a renamed program, so any accepted one may have its values.
         predecessors = {name: versions[name]} if name in versions else versions
-        environment = variables_of(release.path, files.account(name), program)
+        environment = variables_of(
+            release.path, release.python_folder, files.account(name), program
+        )
         changed = set(_changed_variables(program, environment, predecessors.items(), state))
         if changed:
             place = "--env-file" if program.shipped else program.env_file

@@ -39,7 +39,7 @@ from waypost._deploy.messages import (
 )
 from waypost._deploy.on_machine import env_files
 from waypost._deploy.on_machine.digests import digest_of, earlier_digests_of, scripts_of
-from waypost._deploy.on_machine.search_paths import SearchPaths, search_path_of
+from waypost._deploy.on_machine.search_paths import python_folder_of, search_path_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.state import STATE_NAME
 from waypost._deploy.systemctl import states_of
@@ -68,6 +68,8 @@ class ReleaseFolder(NamedTuple):
     """The programs that the file places on this machine."""
     env_variables: Environment
     """All variables in ``.env`` or in the file of the environment, or else the shipped ones."""
+    python_folder: Path
+    """The last folder of the programs' PATH."""
     variable_names: tuple[str, ...] = ()
     """The names in the same file, including those that this machine has not received."""
     is_shipped: bool = False
@@ -129,7 +131,7 @@ def read_release(
     names = _names_in_record(configuration)
     prerequisites = order.prerequisites(configuration.programs, {})
 
-    search_paths = SearchPaths(root, configuration.source, configuration.release.build)
+    python_folder = python_folder_of(root, configuration.source)
 
     specs = dict[str, ProgramSpec]()
     programs = dict[str, LocalProgram]()
@@ -145,12 +147,8 @@ def read_release(
         specs[name] = replace(spec, follows=tuple(sorted(names[other] for other in followed)))
 
         if specs[name].is_placed_on(machine):
-            variables = variables_of(folder, account, written)
-            variables["PATH"] = search_paths.widest(name, folder)
+            variables = variables_of(folder, python_folder, account, written)
             programs[name] = _checked(written, configuration, variables, port_claims)
-            variables["PATH"] = search_paths.of_program(name, programs[name], folder, folder)
-            if executable := program_checks.find_executable(programs[name], variables):
-                _require_readable(executable)
 
     declared_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(
@@ -161,6 +159,7 @@ def read_release(
         declared_names=declared_names,
         programs=programs,
         env_variables=env_variables,
+        python_folder=python_folder,
         variable_names=shipped.names if shipped else tuple(env_variables),
         is_shipped=shipped is not None,
     )
@@ -187,12 +186,12 @@ def _names_in_record(configuration: Configuration) -> dict[str, str]:
 
 
 def variables_of(
-    folder: Path, account: str, program: FileProgram, volume_user: str = ""
+    folder: Path, python_folder: Path, account: str, program: FileProgram, volume_user: str = ""
 ) -> dict[str, str]:
     """Return the variables of a program's unit, apart from its port and its token."""
     cache = str(units.cache_folder(units.cache_name(account, volume_user)))
     variables = {
-        "PATH": search_path_of(folder),
+        "PATH": search_path_of(folder, python_folder),
         "USER": volume_user or account,
         "HOME": cache,
         "CACHE_DIRECTORY": cache,
@@ -382,6 +381,8 @@ def _checked(
 
     if program.is_built:
         _require_readable(program.directory)
+    if executable := program_checks.find_executable(program, variables):
+        _require_readable(executable)
     return program
 
 

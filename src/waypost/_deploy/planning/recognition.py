@@ -25,7 +25,7 @@ from waypost._protocol.native.applications import (
 
 _UNVERIFIED_RENAME: Final = (
     "If {new} is {old} under a new name, that restarts its programs. To avoid it, give the machine "
-    "its old name, run 'waypost cluster upgrade', deploy once, and then rename it."
+    "its old name, deploy once, and then rename it."
 )
 
 

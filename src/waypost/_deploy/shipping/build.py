@@ -31,7 +31,7 @@ from waypost._application.variables import ENV_FILE, env_file_name
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine import neighbors
-from waypost._deploy.on_machine.search_paths import SearchPaths
+from waypost._deploy.on_machine.search_paths import python_folder_of, search_path_of
 from waypost._deploy.systemctl import UnitState, states_of, systemctl
 from waypost.errors import Rejected
 
@@ -138,7 +138,7 @@ class Build:
         self._root = root
         self._source = source
         self._folder = Path(folder)
-        self._search_path = SearchPaths(root, source, command).of_build(self._folder)
+        self._search_path = search_path_of(self._folder, python_folder_of(root, source))
         self._timeout_s = timeout_s
         self._output = Output(variables.values())
         self._protected = _protected_files(self._folder, source)

@@ -182,7 +182,7 @@ class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
     alive: dict[str, tuple[str, ...]] = {}
     """The record's programs that still renew their leases, on each machine that has any."""
     cluster_version: int = V1
-    """The cluster version, which limits the fields of the next record. Waypost 1.0 omits it."""
+    """The cluster version, which limits the fields of the next record."""
     hosts: dict[str, dict[str, str]] = {}
     """The address of a live instance of each service, as ``hosts[machine][program]``."""
     is_full: bool = False

@@ -146,9 +146,9 @@ def test_upgrade_fails_no_call_and_repeats_no_job(tmp_path: Path) -> None:
         m1.run(connect)
         assert "refused" in m1.attempt(f"waypost exec api -- {connect}").err
 
-        # The guide's search shows that api still needs the old folder, but only for its Python.
-        needing = m1.run(f"grep -rl {_OLD}/ /etc/systemd/system /var/lib/waypost-deploy").split()
-        assert {Path(file).name.partition("@")[0] for file in needing} == {"shop-api"}
+        # The guide's search shows that no unit starts the old build. Only api needs its Python.
+        search = f"grep -rl '^Exec.*{_OLD}/' /etc/systemd/system /var/lib/waypost-deploy"
+        assert m1.attempt(search).out == ""
         m1.cut_power()
         shutil.rmtree(m1.disk / _OLD.lstrip("/") / "lib")
         m1.boot()

@@ -67,7 +67,7 @@ async def test_closing_the_port_closes_waiting_connections() -> None:
 async def test_unsent_bytes_are_limited_if_python_lacks_the_constant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Python 3.14.8 from conda-forge has no ``socket.TCP_NOTSENT_LOWAT``."""
+    """Python 3.15.1 from conda-forge has no ``socket.TCP_NOTSENT_LOWAT``."""
     monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
     async with connected_port() as (port, reader, writer):
         echo = Echo()
