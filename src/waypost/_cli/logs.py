@@ -194,7 +194,7 @@ def logs(
         if not reached:
             return exits.NO_RESPONSE
 
-        programs = [*machine.inventory.programs for machine in reached]
+        programs = [deployed for machine in reached for deployed in machine.inventory.programs]
         if not any(map(selection.includes, programs)):
             raise not_found(selection, programs, [machine.name for machine in reached])
 

@@ -114,7 +114,7 @@ def _other_members(seen: Sequence[Seen], known: set[str]) -> dict[str, str]:
 
 
 def _security_findings(seen: Sequence[Seen]) -> list[Finding]:
-    findings = [*node.security for node in seen]
+    findings = [finding for node in seen for finding in node.security]
     return list(dict.fromkeys(findings))
 
 

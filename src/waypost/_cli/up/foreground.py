@@ -143,7 +143,7 @@ def _groups_of(program: FileProgram) -> list[_Group]:
 
 
 def _names_in(groups: list[_Group]) -> set[str]:
-    return {*group.names for group in groups}
+    return {name for group in groups for name in group.names}
 
 
 def _without_conflicts(groups: list[_Group]) -> list[_Group]:

@@ -113,7 +113,7 @@ class HostFinder:
     def _rows(self, name: NacosName) -> list[Row]:
         by_name = self._node.catalog.services.by_name
         services = [by_name[service] for service in (name.plain, name.hashed) if service in by_name]
-        return [*service.rows.values() for service in services]
+        return [row for service in services for row in service.rows.values()]
 
     async def find_all(self, name: NacosName, hosts: list[Host]) -> list[Record]:
         """Return the current records of some hosts, or of all Nacos hosts if the list is empty.

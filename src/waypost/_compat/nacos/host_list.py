@@ -297,7 +297,7 @@ class HostList:
         self._budget.record_size(self, size)
 
     def _read_rows(self) -> ServiceRows:
-        rows = [*self.reads.catalog.rows(service) for service in self.services]
+        rows = [row for service in self.services for row in self.reads.catalog.rows(service)]
         return ServiceRows(rows, wanted=self.name)
 
     def _refresh(self) -> None:
@@ -373,7 +373,7 @@ class HostsAcrossSites(HostList):
         at_site = [service for service in places if AT_SITE in service]
 
         services = with_exact_name or at_site
-        rows = [*self.reads.catalog.rows(service) for service in services]
+        rows = [row for service in services for row in self.reads.catalog.rows(service)]
         return ServiceRows(rows, wanted=self.name if with_exact_name else self._without_site)
 
 

@@ -163,7 +163,7 @@ class OneWaySync:
                 self._mark_changed(steps_by_service)
                 continue
 
-            steps = [*service_steps for service_steps in steps_by_service.values()]
+            steps = [step for service_steps in steps_by_service.values() for step in service_steps]
             try:
                 steps += await self._write(steps)
             except Exception as error:
@@ -239,7 +239,7 @@ class OneWaySync:
             if step.action in ("hold", "skip"):
                 self._unresolved.setdefault(step.entry.instance.service, []).append(step)
 
-        unresolved = [*self._unresolved[name] for name in sorted(self._unresolved)]
+        unresolved = [step for name in sorted(self._unresolved) for step in self._unresolved[name]]
         held = [step for step in unresolved if step.action == "hold"]
         skipped = [step for step in unresolved if step.action == "skip"]
         self._warnings.update_held(self._target, held, self._hold_s)

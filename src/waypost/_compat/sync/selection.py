@@ -51,7 +51,7 @@ class ServiceSelection:
         for backend in self._backends:
             self.select(backend.services)  # This call records the matches.
 
-        used = {*patterns for patterns in self._matches.values()}
+        used = {pattern for patterns in self._matches.values() for pattern in patterns}
         unused = set(self._patterns) - used
         for pattern in sorted(unused):
             log.warning("The pattern --service %s matches no service in either registry.", pattern)

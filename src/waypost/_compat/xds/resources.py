@@ -187,7 +187,7 @@ def assignments_of(
     these settings, because it is cached and would otherwise keep them after they have changed.
     """
     usable = yield from localities_of(records, rule)
-    endpoints = [*locality.endpoints for locality in usable]
+    endpoints = [endpoint for locality in usable for endpoint in locality.endpoints]
     has_peers = len(endpoints) > 1
 
     for_grpc: tuple[bytes, ...] = ()

@@ -32,7 +32,7 @@ class FailedEntry(CorruptData):
             "docs/reference/runbook.md#recover-from-a-failed-log-entry."
         )
         self.index = index
-        self.names = {*names_of(write) for write in writes}
+        self.names = {name for write in writes for name in names_of(write)}
 
 
 def names_of(write: Sequence[Command]) -> set[str]:

@@ -229,7 +229,7 @@ class History:
         if until is not None:
             entries = takewhile(lambda entry: entry.revision <= until, entries)
         services = (service,) if service else None
-        return [*entry.unpacked(services) for entry in entries]
+        return [change for entry in entries for change in entry.unpacked(services)]
 
     def entries(self, after: Revision = 0, service: ServiceName = "") -> Iterator[EntryChanges]:
         """Iterate over the entries after a revision. Entries added later are not included.
@@ -333,7 +333,7 @@ def _entries_with_keys(keys: list[set[bytes]], block: Block) -> Iterable[EntryCh
     packed = zstd.decompress(block.entries)
     if sum(map(len, keys)) > _SEARCHED_MAX:
         return reversed(_decode_entries(packed))
-    return _entries_mentioning(packed, [*of_service for of_service in keys])
+    return _entries_mentioning(packed, [key for of_service in keys for key in of_service])
 
 
 def _take_last_rows(

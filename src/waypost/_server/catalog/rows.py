@@ -84,7 +84,7 @@ class Records:
         allocating a list for each of 50,000 services takes five times as long.
         """
         self._names = names
-        self._rows = [*rows.values() for rows in tables]
+        self._rows = [row for rows in tables for row in rows.values()]
         self._starts = [0, *accumulate(map(len, tables))]
         """The position in ``_rows`` at which each service starts, followed by the end."""
         self._included: Sequence[int] = range(len(self._names))

@@ -396,4 +396,4 @@ class MetricCollectors:
 
     def collect(self) -> list[Metric]:
         """Return the current metrics of all collectors."""
-        return [*collector() for collector in self._collectors]
+        return [family for collector in self._collectors for family in collector()]

@@ -84,7 +84,7 @@ class AgentQueries:
                 return AgentReply(reply, revision, digest=digest)
 
             targets = {record: list(each.records) for record, each in found.items()}
-            if behind := sorted({*each.services for each in found.values()}):
+            if behind := sorted({name for each in found.values() for name in each.services}):
                 # The agent refreshes a copy when one of its services changes.
                 answer = msgspec.structs.replace(answer, services=(*answer.services, *behind))
                 records = sorted(record for each in targets.values() for record in each)

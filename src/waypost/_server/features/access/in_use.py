@@ -392,7 +392,7 @@ class InUseCheck:
             await asyncio.sleep(wait_s)
             findings = await self._on_all_nodes(loss)
 
-        lines = [*finding.lines for finding in findings]
+        lines = [line for finding in findings for line in finding.lines]
         if not lines:
             # A moved client is usually in ``lines`` already, because its new node has seen the same
             # requests. To avoid duplicates, list the moved clients only if there are no others.
@@ -524,7 +524,7 @@ class InUseCheck:
 
 def _moved_clients(findings: list[Findings]) -> list[str]:
     """Describe the affected clients that have left one node and are connected to one again."""
-    connected = {*finding.connected for finding in findings}
+    connected = {client for finding in findings for client in finding.connected}
     moved = list[str]()
     for finding in findings:
         moved += [finding.departed[client] for client in finding.departed.keys() & connected]

@@ -276,7 +276,7 @@ class ServiceProtection:
 
         is_shown = may_inspect(effective_identity(PRINCIPAL.get()), service)
         unreported = await self._unreported_ids(instances)
-        bypasses = {*report.bypasses for report in reports}
+        bypasses = {port for report in reports for port in report.bypasses}
         open_to_neighbors = [report.id for report in reports if report.is_open_to_neighbors]
 
         # The setting is what an operator has asked for. It is in effect once all proxies confirm.

@@ -75,7 +75,7 @@ class Dependencies:
         shown_as = consumer_names(self._registry)
         counts = await self._count_processes(namespace, shown_as)
 
-        ends = {*edge async for edge in cooperatively(counts)}
+        ends = {name async for edge in cooperatively(counts) for name in edge}
         names = cooperatively(await sorted_cooperatively(ends))
         services = [await self._services.health_of(name) async for name in names if shows(name)]
 
@@ -116,7 +116,7 @@ class Dependencies:
     async def _watches(self) -> list[Dependency]:
         """Return the open watches of all nodes."""
         reports = await self._reports.gather("dependencies")
-        return [*report.dependencies for report in reports]
+        return [dependency for report in reports for dependency in report.dependencies]
 
     async def _reported(self) -> list[Dependency]:
         """Return the consumers that have recently reported calls. Every node has all reports."""

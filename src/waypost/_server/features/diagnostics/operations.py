@@ -291,7 +291,7 @@ class Diagnostics:
     async def consensus(self) -> ConsensusReport:
         require_request(wire.CLUSTER, "view consensus events")
         reports = await self._reports.gather("consensus")
-        events = [*report.events for report in reports]
+        events = [event for report in reports for event in report.events]
         return ConsensusReport(
             members_of(self._node, reports), sorted(events, key=lambda event: event.time_ms)
         )

@@ -503,7 +503,9 @@ class PlacementStates:
         self._faults = faults
         self._silent = _SilentMachines(placed, self._is_only_reduced)
         self._latest_problems = [
-            *_problems_of(name, found, self._silent.machines) for name, found in faults.items()
+            problem
+            for name, found in faults.items()
+            for problem in _problems_of(name, found, self._silent.machines)
         ]
 
     def _placed(

@@ -414,8 +414,8 @@ class TrafficStore:
 
 
 def _outline_of(slots: list[ServiceSlot]) -> Outline | None:
-    called = [*slot.called.values() for slot in slots]
-    served = [*slot.served.values() for slot in slots]
+    called = [sums for slot in slots for sums in slot.called.values()]
+    served = [sums for slot in slots for sums in slot.served.values()]
     if not (called or served):
         return None
     has_trouble = any(sums.errors or sums.client_errors or sums.overdue for sums in called + served)

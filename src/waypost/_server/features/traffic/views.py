@@ -145,7 +145,7 @@ def _active_versions(
 
 def _provider_figures(window: Window, summary: TrafficSummary | None) -> TrafficFigures | None:
     """Return the figures from the providers' reports alone, or None if they have not reported."""
-    served = [*slot.served.values() for slot in window.slots]
+    served = [sums for slot in window.slots for sums in slot.served.values()]
     if not served or not summary:
         return None
     return replace(total_of(served).figures(window.seconds), unaccounted=summary.unaccounted)

@@ -150,7 +150,9 @@ class _Combined:
         """Submit all members as one write if possible, and otherwise each member on its own."""
         node = self._node
         usage = self._usage
-        commands = [*member_commands for _, member_commands, _ in self.members]
+        commands = [
+            command for _, member_commands, _ in self.members for command in member_commands
+        ]
         try:
             part = encode_part([self._acts_for, *commands])
             decoded = decode_part(part)  # The write queue reuses this instead of decoding again.

@@ -161,8 +161,8 @@ class Watches:
         try:
             while batches := self._next_round[service]:
                 self._next_round[service] = []
-                changes = [*queued.changes for queued in batches]
-                rerouted = {*queued.rerouted for queued in batches}
+                changes = [change for queued in batches for change in queued.changes]
+                rerouted = {name for queued in batches for name in queued.rerouted}
                 batch = ChangeBatch(batches[-1].revision, changes, rerouted)
                 first = batches[0].revision
 
@@ -328,7 +328,7 @@ class Watches:
 
 
 def _all_watchers(by_service: dict[str, dict[Watcher, None]]) -> list[Watcher]:
-    return [*watchers for watchers in by_service.values()]
+    return [watcher for watchers in by_service.values() for watcher in watchers]
 
 
 def _covered_by_watch(services: Collection[ServiceName], watched: str) -> Collection[ServiceName]:

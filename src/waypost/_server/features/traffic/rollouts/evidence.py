@@ -304,7 +304,7 @@ def cold_strength_of(reporters: Sequence[ColdCalls], intervals_min: int) -> floa
 
     is_large = mean > log(_FAULTY_SLOWDOWN)
     is_significant = mean > log(_NORMAL_SLOWDOWN) + _STANDARD_ERRORS_MIN * standard_error
-    slow_intervals = {*reporter.slow_intervals for reporter in reporters}
+    slow_intervals = {interval for reporter in reporters for interval in reporter.slow_intervals}
     if is_large and is_significant and len(slow_intervals) >= intervals_min:
         return inf
     return DOUBT if mean > log(_DOUBTFUL_SLOWDOWN) else 0.0

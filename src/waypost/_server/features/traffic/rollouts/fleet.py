@@ -110,7 +110,7 @@ class Fleet:
 
     def only_zone(self, versions: Iterable[str]) -> str:
         """Return the zone of some versions if they have exactly one, or else ``_UNKNOWN_ZONE``."""
-        zones = {*self._zones.get(version, ()) for version in versions}
+        zones = {zone for version in versions for zone in self._zones.get(version, ())}
         return zones.pop() if len(zones) == 1 else _UNKNOWN_ZONE
 
 

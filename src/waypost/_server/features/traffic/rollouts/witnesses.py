@@ -98,7 +98,7 @@ def _reporter_strength(signal: Signal, comparison: Comparison) -> float:
 
 def _joint_strength(signal: Signal, tenants: Sequence[Tenant]) -> float:
     if signal == "cold":
-        comparisons = [*tenant for tenant in tenants]
+        comparisons = [comparison for tenant in tenants for comparison in tenant]
         intervals_min = max((comparison.intervals_min for comparison in comparisons), default=0)
         cold_calls = [comparison.latency.cold_calls for comparison in comparisons]
         return cold_strength_of(cold_calls, intervals_min)
