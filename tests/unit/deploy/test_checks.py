@@ -190,7 +190,7 @@ def test_private_python_gets_the_advice_of_a_node(fleet: Fleet) -> None:
     _assert_refused(fleet, "install Python 3.15 in /opt/python3.15, and Waypost on it")
 
 
-def test_nobody_is_advised_to_open_the_home_of_root(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_advice_never_opens_the_home_of_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(systemd_host, "unreachable_part", lambda *_, **__: Path("/root"))
 
     with pytest.raises(Rejected, match=r"cannot read /root\. Keep /srv/r1/.* below /srv or /opt"):

@@ -7,7 +7,7 @@ and one write.
 
 import re
 from collections.abc import Container, Iterable, Sequence
-from typing import Final, Literal, NamedTuple, Protocol
+from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -77,10 +77,14 @@ class Response(Head, gc=False):
         return self.by_name.get(b"content-type", b"").decode("latin-1")
 
 
-class Part[H: Head](msgspec.Struct, frozen=True):
+# Pyright would infer an invariant type parameter from the struct's ``__replace__``.
+_H_co = TypeVar("_H_co", bound=Head, covariant=True)
+
+
+class Part(msgspec.Struct, Generic[_H_co], frozen=True):  # noqa: UP046
     """The next part of a message. An interim response is a part that has only a head."""
 
-    head: H | None = None
+    head: _H_co | None = None
     """The message's head, if this is its first part."""
     data: bytes = b""
     is_last: bool = False
