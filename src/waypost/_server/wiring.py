@@ -74,7 +74,7 @@ def build_features(
     reachability = Reachability(dialer)
     check_runner.attach(node.peers)
     SilentPorts(node, reachability).attach()
-    ExpiredPorts(registry, reachability).attach()
+    ExpiredPorts(node, reachability).attach()
     TakeoverGuard(registry, dialer.policy).attach()
 
     issuers = TrustedIssuers(node)
@@ -94,7 +94,7 @@ def build_features(
 
     routing = RoutingOperations(registry)
     webhooks = Webhooks(probes, dialer)
-    controller = RolloutController(node, routing, webhooks)
+    controller = RolloutController(node, webhooks)
     notifications = Notifications(node, controller, webhooks)
     controller.attach(traffic)
     notifications.attach()

@@ -174,7 +174,7 @@ class Call(msgspec.Struct):
             # would make them miss the first write, which gets revision 1. Commit a harmless log
             # entry to advance the revision.
             with contextlib.suppress(Unavailable):
-                await self.registry.write([Sweep()])
+                await self.registry.node.write_own([Sweep()])
 
         index = await self.hold(topic, since, wait_s)
         # The data may have become stale while the query was blocked, so check again.

@@ -59,8 +59,8 @@ class ClusterSecurity:
         self._peers = peers
         self._calls = calls
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
-        """The principal of the writes that this node makes without a client's request."""
-        self.trusted_nodes = TrustedNodes(node, engine, peers, self._itself)
+        """The principal of a change of the secret whose request has none."""
+        self.trusted_nodes = TrustedNodes(node, engine, peers)
         calls.serve(STAGE, self._handle_stage)
 
         # This callback switches the secret, so it must run before the API callbacks that read it.
@@ -354,13 +354,10 @@ class TrustedNodes:
     the node is *dismissed*.
     """
 
-    def __init__(
-        self, node: Node, engine: MemberEngine, peers: Peers, principal: Principal
-    ) -> None:
+    def __init__(self, node: Node, engine: MemberEngine, peers: Peers) -> None:
         self._node = node
         self._engine = engine
         self._peers = peers
-        self._principal = principal
 
     async def record_nodes(self) -> None:
         """Write the keys of new nodes to the log, and revoke the keys of removed nodes.
@@ -370,7 +367,7 @@ class TrustedNodes:
         """
         commands = self.unrecorded_changes()
         if commands:
-            await _commit_all(self._node, self._principal, commands)
+            await self._node.write_own(commands)
 
     async def dismiss_learner(self, name: str) -> bool:
         """Revoke the keys of the learners with this name. Return False if there are none."""
@@ -383,7 +380,7 @@ class TrustedNodes:
         ]
 
         if commands:
-            await _commit_all(self._node, self._principal, commands)
+            await self._node.write_own(commands)
         return bool(commands)
 
     def unrecorded_changes(self) -> list[Command]:

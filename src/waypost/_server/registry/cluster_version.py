@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.commands import Command, Outcome, RaiseVersion, encode_part
+from waypost._protocol.native.commands import Command, Outcome, RaiseVersion
 from waypost._protocol.native.provider_wire import Outcomes
 from waypost._protocol.problems import NodeProblem
 from waypost._protocol.versions import NEWEST, Build
@@ -33,7 +33,7 @@ class InitialVersion:
     def _propose(self) -> None:
         if self._is_due and self._version > self._node.catalog.version:
             self._is_due = False
-            self._node.offer(encode_part([RaiseVersion(self._version)]), self, 0)
+            self._node.writes.own.offer([RaiseVersion(self._version)], self)
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Do nothing, because the catalog now has the initial version."""

@@ -13,6 +13,8 @@ import time
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from waypost._protocol.native.commands import Command
+from waypost._protocol.native.provider_wire import Outcomes
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
@@ -27,6 +29,7 @@ from waypost._server.registry.sessions.leases import SessionConnection, TrackedS
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.registry.writes.admission import Admission, Kind, PendingResults
+from waypost._server.registry.writes.errors import unwrap
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
@@ -80,6 +83,7 @@ class Node:
         self.writes = WriteQueue(
             self.replica, clock, wall_ms, asyncio.get_running_loop(), self._send_frame
         )
+        self.writes.own.on_bug = self.problems.crashed
         self.offer = self.writes.offer
         self.pending_results = PendingResults()
         self.awaited = AwaitedWrites()
@@ -223,6 +227,19 @@ class Node:
 
         commands, size = self.writes.waiting()
         self.admission.admit(kind, commands, size, requests)
+
+    async def write_own(self, commands: list[Command]) -> None:
+        """Commit commands that no client has requested, and raise the error of the first refusal.
+
+        An unexpected refusal also becomes a problem (see ``writes.own``), so a caller that tries
+        again later may suppress the error.
+        """
+        self.admit("register")
+        done: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
+        request_id = self.awaited.expect([(done, len(commands))])
+        self.writes.own.offer(commands, self.awaited, request_id)
+        for outcome in (await done).outcomes:
+            unwrap(outcome)
 
     def _send_frame(self, nid: int, kind: int, body: bytes) -> bool:
         """Send forwarded writes to the node with the id ``nid``, if it is connected."""

@@ -13,7 +13,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.native.commands import MarkRestored, Outcome, encode_part
+from waypost._protocol.native.commands import MarkRestored, Outcome
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.rows import Row, confirmed, unpack
 from waypost._server.registry.writes.queue import WriteQueue
@@ -87,8 +87,7 @@ class Restore:
         """Propose ``MarkRestored`` if the catalog has not recorded the restore yet."""
         if self.is_pending and not self._is_proposing:
             self._is_proposing = True
-            request_id = 0  # Unused, because there is only one proposal at a time.
-            self._writes.offer(encode_part([MarkRestored(self._cluster)]), self, request_id)
+            self._writes.own.offer([MarkRestored(self._cluster)], self)
 
     # The write queue reports the result of the proposal to these methods.
 

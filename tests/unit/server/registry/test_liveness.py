@@ -31,6 +31,7 @@ from waypost._server.registry.sessions.leases import TrackedSession, TrackedSess
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.registry.writes.cluster_time import ClusterClock
+from waypost._server.registry.writes.own import OwnWrites
 from waypost.errors import Unavailable
 from waypost.model import Instance
 
@@ -75,12 +76,12 @@ class Cluster:
         self.nodes = {name: self._liveness(name) for name in self.writes}
 
     def _write_queue(self, name: str) -> Any:
-        def offer(part: bytes, listener: Any, _: int) -> None:
+        def offer(part: bytes, listener: Any, *_: object) -> None:
             self._proposed.append((decode_part(part), listener))
 
         return SimpleNamespace(
             catalog=self.catalog,
-            offer=offer,
+            own=OwnWrites(offer),
             can_append=name == "a",
             leader_nid=1,
             cluster_ms=lambda now_ns: now_ns // 1_000_000,
@@ -276,7 +277,7 @@ def test_report_that_overtakes_the_handler_closes_the_connection(is_outdated: bo
 def test_report_is_repeated_only_after_it_has_failed() -> None:
     cluster = Cluster()
     silence(cluster.provide("orders", 1, on="b"))
-    offer = cluster.writes["b"].offer = Mock()
+    offer = cluster.writes["b"].own.offer = Mock()
     cluster.run(30)
     assert offer.call_count == 1
 

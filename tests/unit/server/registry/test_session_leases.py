@@ -205,9 +205,9 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
     liveness.tick(S)
 
     liveness.tick(left_s * S)
-    assert not writes.offer.called
+    assert not writes.own.offer.called
     liveness.tick((left_s + 1) * S)
-    assert writes.offer.called
+    assert writes.own.offer.called
 
 
 def test_provider_has_time_to_return_after_a_firewall_opens() -> None:

@@ -60,7 +60,7 @@ async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> No
             if node.startup.bootstraps_secured and not was_access_ever_changed:
                 # Several nodes may send this command. With ``is_first``, the catalog ignores it if
                 # access has been changed in the meantime.
-                await registry.write([SetAccess(is_enforced=True, is_first=True)])
+                await node.write_own([SetAccess(is_enforced=True, is_first=True)])
             else:
                 # This node's catalog may be stale, so catch up before refusing to start.
                 await node.barrier()

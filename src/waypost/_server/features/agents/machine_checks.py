@@ -87,7 +87,7 @@ class MachineChecks:
         done: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
         request_id = node.awaited.expect(waiters=[(done, len(commands))])
         done.add_done_callback(lambda _: stop_counting())
-        node.offer(part, node.awaited, request_id, origin=None, protocol=PROTOCOL.get())
+        node.writes.own.offer(commands, node.awaited, request_id, PROTOCOL.get())
 
         await _wait_without_canceling(done)
 

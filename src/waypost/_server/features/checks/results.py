@@ -216,8 +216,7 @@ class Results:
             return
 
         entry.is_proposing = True
-        request_id = 0  # The listener has only this one write, so it ignores the id.
-        node.offer(part, _WriteListener(entry, self._probe_in, release), request_id)
+        node.writes.own.offer([*commands], _WriteListener(entry, self._probe_in, release))
 
     def state_of(self, entry: RosterEntry) -> CheckState | None:
         """Return the check's state in the catalog, which may be newer than ``entry.state``."""

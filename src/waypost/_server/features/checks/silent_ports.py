@@ -23,7 +23,6 @@ from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.sessions.leases import TrackedSession
 from waypost._server.registry.sessions.port_evidence import PortEvidence
 from waypost._server.runtime.chunking import cooperatively
@@ -126,9 +125,8 @@ class _Port:
 class ExpiredPorts:
     """Tests the ports in rounds, in which the tenants take turns."""
 
-    def __init__(self, registry: NodeRegistry, reachability: Reachability) -> None:
-        self._registry = registry
-        self._node = registry.node
+    def __init__(self, node: Node, reachability: Reachability) -> None:
+        self._node = node
         self._reachability = reachability
         self._ports: dict[InstanceKey, _Port] = {}
         self._task: asyncio.Task[None]
@@ -207,4 +205,4 @@ class ExpiredPorts:
             reason = ""
             eviction = (service, instance_id, record.revision, reason)
             with suppress(WaypostError):  # The next round tries again.
-                await self._registry.write([Sweep(evictions=(eviction,))])
+                await self._node.write_own([Sweep(evictions=(eviction,))])

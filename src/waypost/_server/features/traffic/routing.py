@@ -72,7 +72,7 @@ class RoutingOperations:
     async def write(
         self, service: str, rule: RoutingRule | None, cas: Revision | None = None
     ) -> Revision:
-        """Store or remove a rule for the current principal, or for the node if there is none.
+        """Store or remove a rule for the current principal.
 
         Raises:
             Invalid: The rule is malformed.

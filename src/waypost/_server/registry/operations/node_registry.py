@@ -223,7 +223,10 @@ class NodeRegistry:
         return await write_for(self.node, PRINCIPAL.get(), commands, is_repeated=True)
 
     async def write_as_node(self, commands: list[Command]) -> Outcomes:
-        """Commit commands with the node's own authority, whatever the current principal may do."""
+        """Commit an ``InternalCommand`` for a client's request, whatever that client may do.
+
+        The caller returns a refusal to the client. Without a client, use ``Node.write_own``.
+        """
         return await write_for(self.node, None, commands)
 
     # Sessions

@@ -20,7 +20,6 @@ from waypost._protocol.native.commands import (
     PurgeRevoked,
     Suspect,
     Sweep,
-    encode_part,
 )
 from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.catalog.instances.sessions import report_of_silence
@@ -225,8 +224,7 @@ class Liveness:
         key = _key_of(command)
         if key not in self._pending:
             self._pending.add(key)
-            request_id = 0  # Unused, because each proposal has a receiver of its own.
-            self._writes.offer(encode_part([command]), _Proposal(self, command), request_id)
+            self._writes.own.offer([command], _Proposal(self, command))
 
     def on_committed(self, command: Command, outcome: Outcome) -> None:
         """Handle the successful commit of a command that this node proposed."""

@@ -23,6 +23,7 @@ from waypost._server.registry.engine import OrderedLog
 from waypost._server.registry.writes.cluster_time import ClusterClock
 from waypost._server.registry.writes.forwarding import Forwarding, RemoteReceiver, Send
 from waypost._server.registry.writes.full_disk import Reserve
+from waypost._server.registry.writes.own import OwnWrites
 from waypost._server.registry.writes.replica import OutcomeReceiver, Proposal, Replica
 from waypost._server.registry.writes.timeouts import SlowLog
 from waypost._server.runtime.timers import Timer, Timers
@@ -76,6 +77,7 @@ class WriteQueue:
         send: Send,
     ) -> None:
         self.forwarding = Forwarding(send, clock)
+        self.own = OwnWrites(self.offer)
         self.failure: WaypostError | None = None
         """The error that all further writes fail with, or None while the node accepts writes."""
         self.reserve: Reserve | None = None

@@ -195,7 +195,7 @@ async def test_refusal_behind_a_silent_agent_counts_unless_a_firewall_explains_i
         async def port_state(self, host: str, port: int, seen_as: str, account: str) -> PortState:
             return self.state
 
-    ExpiredPorts(machines.registry, port := Port(Dialer())).attach()
+    ExpiredPorts(machines.registry.node, port := Port(Dialer())).attach()
     await machines.add("m1")
     await machines.registry.register(Instance("web", "m1", "m1.invalid", 80, node="m1"), ttl_ms=0)
     await machines.cut("m1", seconds=10)

@@ -16,7 +16,7 @@ from waypost._protocol.access.credentials import ANYONE
 from waypost._protocol.native.commands import SetRouting
 from waypost._protocol.reports.traffic import InstanceCounts, TrafficSource
 from waypost._protocol.routing.rollouts import RolloutStatus
-from waypost._protocol.routing.rules import Rollout, RoutingRule
+from waypost._protocol.routing.rules import Rollout, RoutingRule, validate_rule
 from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
@@ -27,13 +27,12 @@ from waypost._server.features.traffic.rollouts.explanations import status_of
 from waypost._server.features.traffic.rollouts.external_checks import ExternalChecks
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost._server.features.traffic.rollouts.progress import Progress, has_calls
-from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, batches
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.tenants import tenant_of
-from waypost.errors import WaypostError
+from waypost.errors import Rejected, Unavailable
 from waypost.model import Revision, ServiceName
 from waypost.model._limits import RULE_ITEMS_MAX
 
@@ -53,9 +52,8 @@ class RolloutController:
     a new routing rule, which the coordinator writes.
     """
 
-    def __init__(self, node: Node, routing: RoutingOperations, webhooks: Webhooks) -> None:
+    def __init__(self, node: Node, webhooks: Webhooks) -> None:
         self._node = node
-        self._routing = routing
         self._checks = ExternalChecks(node, webhooks, self._refresh_progress)
 
         self._active: dict[ServiceName, Progress] = {}
@@ -263,15 +261,13 @@ class RolloutController:
         node = self._node
         may_write = node.is_coordinator and not node.is_stopping
         if rule and may_write and service not in self._writing:
-            # The empty context has no principal, so the node itself is the author.
-            self._writing[service] = asyncio.create_task(
-                self._store(service, rule), context=Context()
-            )
+            task = asyncio.create_task(self._store(service, rule), context=Context())
+            self._writing[service] = node.problems.watch(task, "write of a rollout")
 
     async def _store(self, service: ServiceName, rule: RoutingRule) -> None:
         try:
-            await self._routing.write(service, rule, rule.revision)
-        except WaypostError as error:  # The next decision is made on the current rule.
+            await self._node.write_own([SetRouting(service, validate_rule(rule), rule.revision)])
+        except (Rejected, Unavailable) as error:  # The next decision is made on the current rule.
             log.warning("Cannot update the rollout of %s: %s", service, error)
         else:
             if rule.rollout and rule.rollout.has_failed:
