@@ -75,7 +75,7 @@ def build_features(
     check_runner.attach(node.peers)
     SilentPorts(node, reachability).attach()
     ExpiredPorts(node, reachability).attach()
-    TakeoverGuard(registry, dialer.policy).attach()
+    TakeoverGuard(node, dialer.policy).attach()
 
     issuers = TrustedIssuers(node)
     identities = IdentityOperations(registry, issuers)

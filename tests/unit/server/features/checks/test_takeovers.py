@@ -1,22 +1,26 @@
 """A dead instance stays out while another service has its address.
 
-The tests run on virtual time, and replace only the TCP connection.
+The tests run on a secured registry and on virtual time, and replace only the TCP connection.
 """
 
 import asyncio
 import errno
 from collections.abc import AsyncIterator
+from contextlib import AbstractContextManager
 from typing import Any
 
 import pytest
 
 from waypost._probes import probe
 from waypost._probes.probe_result import ProbeResult
+from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.health_checks import Check
+from waypost._protocol.native.commands import PutCheck, PutIdentity, SetAccess
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.checks.takeovers import TakeoverGuard, probes_of
+from waypost._server.registry.auth.principals import Principal, using_principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.peers import NoPeers
@@ -41,7 +45,7 @@ class Port:
         self.guard = self._new_guard()
 
     def _new_guard(self) -> TakeoverGuard:
-        guard = TakeoverGuard(self.registry, AllowedAddresses(own_host="192.0.2.100"))
+        guard = TakeoverGuard(self.node, AllowedAddresses(own_host="192.0.2.100"))
         guard.attach()
         return guard
 
@@ -63,12 +67,25 @@ class Port:
         sender = fields.pop("sender", "")
         check = Check("tcp", kind="tcp", target=f"{HOST}:80", interval_ms=2000)
         instance = Instance(service, "1", host, fields.pop("port", 80), **fields)
-        await self.registry.register(
-            instance,
-            ttl_ms=600_000 if sender else 0,
-            checks=(check,) if is_checked else None,
-            sender=sender,
-        )
+        with await self.acting_for(service):
+            await self.registry.register(
+                instance,
+                ttl_ms=600_000 if sender else 0,
+                checks=(check,) if is_checked else None,
+                sender=sender,
+            )
+
+    async def deregister(self, service: str) -> None:
+        with await self.acting_for(service):
+            await self.registry.deregister(service, "1")
+
+    async def acting_for(self, service: str) -> AbstractContextManager[None]:
+        """Use an identity that may only register the service."""
+        name = service.replace("/", "-")
+        token_hash = sha256_of(name)
+        if name not in self.node.catalog.identities.by_name:
+            await self.node.write_own([PutIdentity(name, Grants(register=(service,)), token_hash)])
+        return using_principal(Principal(self.node.writes, token_hash))
 
     async def close(self) -> None:
         self.fault = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
@@ -95,6 +112,8 @@ class Port:
 @pytest.fixture
 async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
     node = await open_node(NodeConfig(), on_fatal=lambda error: None)
+    await node.write_own([SetAccess(is_enforced=True, is_first=True)])
+    assert node.catalog.identities.is_enforced
     port, runner = Port(node), CheckRunner(node, probe.Probes(Dialer()))
     runner.attach(NoPeers())
     monkeypatch.setattr(probe, "_exchange", port.exchange)
@@ -106,6 +125,7 @@ async def port(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Port]:
     finally:
         await runner.stop()
         await node.stop()
+    assert not node.problems.crashes
 
 
 @pytest.mark.parametrize("listens_first", [False, True])
@@ -121,7 +141,7 @@ async def test_instance_stays_out_until_the_taker_leaves(port: Port, listens_fir
     assert "orders" in message
     assert "billing" in message
 
-    await port.registry.deregister("billing", "1")
+    await port.deregister("billing")
     await port.open()
     assert (port.health(), port.problems()) == ("passing", [])
 
@@ -143,7 +163,7 @@ async def test_restart_of_the_taker_does_not_make_it_a_sharer(port: Port) -> Non
     await port.open(5)
     await port.register("billing")
     await port.open()
-    await port.registry.deregister("billing", "1")
+    await port.deregister("billing")
     await port.open(5)
     await port.register("billing")
     await port.open()
@@ -167,7 +187,7 @@ async def test_shared_address_survives_a_restart_of_its_program(port: Port, firs
     for service in sorted(["orders", "billing"], key=lambda name: name != first):
         await port.register(service, is_checked=service == "orders")
         await port.open()
-    await port.registry.deregister("billing", "1")
+    await port.deregister("billing")
     await port.close()
     port.forget()
     await asyncio.sleep(1)
@@ -200,7 +220,9 @@ async def test_recovered_instance_may_share_its_address(port: Port) -> None:
 
 async def test_check_of_another_port_counts_only_without_one_of_its_own(port: Port) -> None:
     own, other = (Check(f"tcp{n}", kind="tcp", target=f"{HOST}:{n}") for n in (80, 5432))
-    await port.registry.register(Instance("orders", "1", HOST, 80), ttl_ms=0, checks=(own, other))
+    with await port.acting_for("orders"):
+        instance = Instance("orders", "1", HOST, 80)
+        await port.registry.register(instance, ttl_ms=0, checks=(own, other))
     catalog = port.node.catalog
     record = catalog.services.record(("orders", "1"))
     states = catalog.checks.own(("orders", "1"))
@@ -250,3 +272,85 @@ async def test_taker_is_named_only_to_those_who_may_see_it(port: Port) -> None:
     [problem] = port.guard._problems(lambda name: name == "orders", False)
     assert "billing" not in f"{problem}{port.node.catalog.checks.own(('orders', '1'))}"
     assert not list(port.guard._problems(lambda name: name == "billing", False))
+
+
+@pytest.mark.parametrize(
+    ("orders", "billing", "health"),
+    [
+        ("prod/orders", "prod/billing", "critical"),
+        ("prod/orders", "staging/billing", "passing"),
+        ("orders", "staging/billing", "passing"),
+        ("prod/orders", "billing", "passing"),
+    ],
+)
+async def test_only_the_same_namespace_takes_an_address(
+    port: Port, orders: str, billing: str, health: str
+) -> None:
+    await port.register(orders, is_checked=True)
+    await port.open()
+    await port.close()
+    await port.register(billing)
+    await port.open()
+    assert port.health(orders) == health
+
+
+async def test_slow_program_may_get_its_second_name_before_it_first_passes(port: Port) -> None:
+    await port.close()
+    await port.register("orders", is_checked=True)
+    await asyncio.sleep(SETTLE_S)
+    await port.register("billing", is_checked=True)
+    await port.open()
+    assert port.health() == "passing"
+
+
+async def test_earlier_user_of_the_address_does_not_share_it(port: Port) -> None:
+    await port.register("billing")
+    await port.deregister("billing")
+    await port.die()
+    await port.register("billing")
+    await port.open()
+    assert port.health() == "critical"
+
+
+async def test_registering_again_makes_the_taker_a_sharer(port: Port) -> None:
+    await port.die()
+    await port.register("billing")
+    await port.open()
+    await port.register("orders")
+    await port.open()
+    await port.deregister("billing")
+    await port.close()
+    await port.register("billing")
+    await port.open()
+    assert port.health() == "passing"
+
+
+async def test_hold_does_not_change_the_owner_or_its_usage(port: Port) -> None:
+    await port.die()
+    owned = port.node.catalog.owners.owned
+    before = owned["orders", "1"]
+    await port.register("billing")
+    await port.open()
+    assert (port.health(), owned["orders", "1"].owner) == ("critical", "orders")
+    await port.deregister("billing")
+    await port.open()
+    assert owned["orders", "1"] == before
+
+
+@pytest.mark.parametrize("ending", ["taker leaves", "instance returns", "other namespace"])
+async def test_stored_hold_of_release_1_1_ends(port: Port, ending: str) -> None:
+    taker, check_id = "billing", "_address_taken:0c95e93653a0a300"
+    if ending == "other namespace":
+        taker, check_id = "staging/billing", "_address_taken:a9ced0149bdb1b2a"
+    await port.register("orders", is_checked=True)
+    await port.register(taker)
+    hold = Check(check_id, "Address taken", "manual")
+    await port.node.write_own([PutCheck("orders", "1", "", hold, "critical", "")])
+    port.forget()
+    await port.open()
+
+    if ending != "other namespace":
+        assert port.health() == "critical"
+        await (port.deregister(taker) if ending == "taker leaves" else port.register("orders"))
+        await port.open()
+    assert (port.health(), port.problems()) == ("passing", [])
