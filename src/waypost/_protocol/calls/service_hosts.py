@@ -7,6 +7,9 @@
 The second form is Consul's. The third is that of RFC 2782, in which ``_tcp`` and ``_udp`` select no
 tag. Names and tags may contain dots, so ``v2.orders.service`` has several candidates, which are all
 in the same namespace. The longest name that has instances is used.
+
+In a *pick name*, ``pick`` takes the place of ``service``, and DNS answers with one instance. The
+candidates of a pick name come after those of the forms above, so a service "orders.pick" wins.
 """
 
 import re
@@ -23,10 +26,14 @@ _NOT_KEYWORD: Final = r"(?!(?:node|addr|ns)(?:\.|$))"
 """Prevents the labels "node", "addr" and "ns" from being read as the name of a site."""
 _SITE: Final = rf"(?:\.{_NOT_KEYWORD}(?P<site>[^.]+)(?:\.dc)?)?"  # [.SITE[.dc]]
 _NAMESPACE: Final = r"(?:\.(?P<namespace>[^.]+)\.ns)?"  # [.NAMESPACE.ns]
-_CONSUL_NAME: Final = r"(?P<name>.+)\.service"  # [TAG.]NAME.service
-_SRV_NAME: Final = r"_(?P<srv>.+)\._(?:tcp|udp|(?P<tag>[^.]*))(?:\.service)?"  # _NAME._TAG
-_LONG_FORM: Final = re.compile(f"(?:{_SRV_NAME}|{_CONSUL_NAME}){_NAMESPACE}{_SITE}")
+_SRV_NAME: Final = r"_(?P<srv>.+)\._(?:tcp|udp|(?P<tag>[^.]*))"  # _NAME._TAG
+_LONG_FORM: Final = re.compile(
+    rf"(?:{_SRV_NAME}(?:\.service)?|(?P<name>.+)\.service){_NAMESPACE}{_SITE}"
+)
 """The second and the third form of a host name, without the domain."""
+_PICK_FORM: Final = re.compile(
+    rf"(?:{_SRV_NAME}|(?P<name>.+))\.pick(?!\.service(?:\.|$)){_NAMESPACE}{_SITE}"
+)
 _MACHINE: Final = re.compile(rf".+\.(?:node|addr){_SITE}")
 """The name of a machine instead of a service, such as "web-1.node"."""
 
@@ -39,6 +46,17 @@ class Candidate(NamedTuple):
 
 
 def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
+    """Return the candidates and the site for a call, for which a pick name is like any other."""
+    listed, listed_site = parse_list_host(labels)
+    picks, site = parse_pick_host(labels)
+    if not picks or labels.endswith(".service.pick"):  # The latter has a site called "pick".
+        return listed, listed_site
+
+    without_site = labels.removesuffix(".dc").removesuffix(f".{site}") if site else labels
+    return [Candidate(without_site), *picks], site
+
+
+def parse_list_host(labels: str) -> tuple[list[Candidate], str]:
     """Return the candidates and the site for the lowercase labels in front of the domain.
 
     For example, "v2.orders.service.dc2" has the site "dc2" and two candidates: the service
@@ -51,7 +69,16 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
         if _MACHINE.fullmatch(labels):
             return [], ""
         return [Candidate(labels)], ""
+    return _candidates_and_site(match)
 
+
+def parse_pick_host(labels: str) -> tuple[list[Candidate], str]:
+    """Return the further candidates that the labels have as a pick name, and the site of those."""
+    match = _PICK_FORM.fullmatch(labels)
+    return ([], "") if match is None else _candidates_and_site(match)
+
+
+def _candidates_and_site(match: re.Match[str]) -> tuple[list[Candidate], str]:
     name = match["srv"] or match["name"]
     site = match["site"] or ""
     prefix = f"{match['namespace']}/" if match["namespace"] else ""

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from waypost._net.host_port import join_host_port
 from waypost._net.os_errors import failure_reason
 from waypost._protocol.calls.destinations import full_host_of
-from waypost._protocol.calls.service_hosts import parse_service_host
+from waypost._protocol.calls.service_hosts import parse_list_host
 from waypost.errors import Invalid
 from waypost.model import validate_service
 
@@ -293,7 +293,8 @@ def loopback_exemptions(env: Mapping[str, str]) -> dict[str, str]:
 
 def validate_host(host: str) -> str:
     """Return the service of a host under .waypost, or raise ``Invalid``."""
-    candidates, _ = parse_service_host(host.removesuffix(".waypost"))
+    # The result can become a grant, so "orders.pick" must not stand for the service "orders".
+    candidates, _ = parse_list_host(host.removesuffix(".waypost"))
     if not candidates:
         raise Invalid(
             f"{host} names a machine. Name a service, as in orders.waypost.", field="upstream"

@@ -193,7 +193,8 @@ async def test_every_kind_of_lookup_is_refreshed_and_survives_an_outage(
         "health/service/web?tag=blue&near=_agent",
         "health/service/web?filter=Service.Port!=1&cached",
     )
-    names = ("far.service.consul", "far.service.b.consul", "blue.web.service.consul")
+    lists = ("far.service.consul", "far.service.b.consul", "blue.web.service.consul")
+    names = (*lists, "far.pick.b.consul", "blue.web.pick.consul")
     questions = [
         *((name, kind) for name in names for kind in ("A", "SRV")),
         ("_web._blue.service.consul", "SRV"),
@@ -443,3 +444,17 @@ async def test_response_at_the_deadline_is_used(monkeypatch: pytest.MonkeyPatch)
         await lookups.Lookups(Mock(), Mock()).fetch_with_short_timeout((b"", b"web"), fetch)
         == "fresh"
     )
+
+
+async def test_pick_name_has_one_instance_also_in_an_outage(
+    server: LocalServer, relay: Relay, agent: RunningAgent
+) -> None:
+    async def picks() -> set[str]:
+        return {" ".join(await agent.lookup("db.pick.consul")) for _ in range(30)}
+
+    for host in OLD, NEW:
+        await server.register("db", host, host=host)
+    assert await picks() == {OLD, NEW}
+
+    await cut(relay, agent)
+    assert await picks() == {OLD, NEW}

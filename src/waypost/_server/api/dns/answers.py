@@ -56,7 +56,8 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
     takes_one: bool = False
     """True if only one of the records may be sent.
 
-    This applies to CNAME records, because a name can have only one CNAME (RFC 2181, section 10.1).
+    This applies to pick names, and to CNAME records, of which a name can have only one (RFC 2181,
+    section 10.1).
     """
     extras: tuple[bytes, ...] = ()
     """Additional records to include regardless of which items are sent."""

@@ -21,7 +21,12 @@ from typing import Final
 import msgspec
 
 from waypost._net.name_caches import name_cache
-from waypost._protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
+from waypost._protocol.calls.service_hosts import (
+    DOMAINS,
+    Candidate,
+    parse_list_host,
+    parse_pick_host,
+)
 from waypost._server.api.dns.message import LABEL_BYTES_MAX, NAME_BYTES_MAX, Labels, write_name
 from waypost._server.api.dns.settings import DATACENTER
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -85,6 +90,8 @@ class OfService(msgspec.Struct, frozen=True, gc=False):
     """True if the grammar has longer names that end in this one, whatever the catalog holds."""
     ends: tuple[Candidate, ...] = ()
     """The name is above that of every service whose name ends in a dot and one of these."""
+    picks: tuple[Candidate, ...] = ()
+    """The candidates for which the name is a pick name."""
 
 
 class OfNode(msgspec.Struct, frozen=True, gc=False):
@@ -208,7 +215,13 @@ class Names:
                 is_branch = True
             case [_, b"ns", b"service"] | [b"service", _, b"ns", b"service"]:
                 is_branch = True
-            case [tag] | [tag, b"service"] | [tag, _, b"ns"] | [tag, b"service", _, b"ns"]:
+            case [b"pick"] | [b"pick", _, b"ns"] | [b"ns", b"pick"]:
+                is_branch = True
+            case [_, b"ns", b"pick"] | [b"service", _, b"ns", b"pick"]:
+                is_branch = True
+            case [tag] | [tag, _, b"ns"]:
+                is_branch = tag.startswith(b"_")
+            case [tag, b"service" | b"pick"] | [tag, b"service" | b"pick", _, b"ns"]:
                 is_branch = tag.startswith(b"_")
             case _:
                 is_branch = False
@@ -223,7 +236,7 @@ class Names:
             # "orders._tcp" is above "_eu.orders._tcp".
             if "._" in name and isinstance(as_srv := self._service(f"_{name}"), OfService):
                 ends += as_srv.candidates
-        return OfService(meaning.candidates, is_branch, tuple(ends))
+        return OfService(meaning.candidates, is_branch, tuple(ends), meaning.picks)
 
     def _split_site(self, parts: Labels) -> tuple[Labels, bytes]:
         """Return the labels before a final "SITE" or "SITE.dc", and that site.
@@ -241,10 +254,14 @@ class Names:
 
     def _service(self, labels: str) -> Meaning:
         """Return the services that the dotted labels before the domain can mean."""
-        candidates, site = parse_service_host(labels)
-        is_unknown_site = site and not self._is_site(site.encode())
-        if not candidates or is_unknown_site:
-            return Nothing()
+        lists = self._validated(*parse_list_host(labels))
+        picks = self._validated(*parse_pick_host(labels))
+        return OfService(lists + picks, picks=picks) if lists or picks else Nothing()
+
+    def _validated(self, candidates: list[Candidate], site: str) -> tuple[Candidate, ...]:
+        """Return the candidates that can exist, with their names in the catalog."""
+        if site and not self._is_site(site.encode()):
+            return ()
 
         # If there are other sites, a name with a site must only match the instances of that site.
         suffix = AT_SITE + site if site and self._sites else ""
@@ -257,7 +274,7 @@ class Names:
             except Invalid:
                 continue
             valid.append(Candidate(service, tag))
-        return OfService(tuple(valid))
+        return tuple(valid)
 
     def written(self, name: str) -> bytes:
         """Encode ``NAME.DATACENTER.DOMAIN``, using the first configured domain.

@@ -17,6 +17,7 @@ from waypost._server.api.dns.answers import (
 )
 from waypost._server.api.dns.message import (
     AAAA,
+    CNAME,
     NOERROR,
     QUESTION_AT,
     RA,
@@ -38,6 +39,7 @@ from waypost._server.runtime.chunking import Steps
 Services = tuple[str, ...]
 """The services that one DNS name can mean."""
 
+_ALIAS_START: Final = TO_QUESTION + CNAME.to_bytes(2)
 _ALIAS_DATA_AT: Final = 12
 """The offset of the target name in an encoded CNAME record.
 
@@ -280,7 +282,8 @@ class Replies:
         if answer.considered > MANY:
             # An answer from many instances is costly to rebuild, so it may be served stale briefly.
             cached.good_until_s = self._now_s() + answer.considered * STALE_PER_INSTANCE_S
-        cached.add_order(self._random, self.recursion)
+        if not answer.takes_one:
+            cached.add_order(self._random, self.recursion)
 
         self.cache.store(data, over_tcp, scope, cached, stamp)
         return self._encode_cached(data, cached, scope)
@@ -294,21 +297,25 @@ class Replies:
         if is_unknown_service:
             self._lookup_log.on_unknown(cached.answer.services)
 
-        cached.served_count += 1
-        if cached.wants_order:
-            cached.add_order(self._random, self.recursion)
-        orders = cached.orders
-        head, tail = orders[cached.served_count % len(orders)]
-        if cached.answer.takes_one and (alias := self._alias_in(tail, cached, scope)):
-            return alias
+        if cached.answer.takes_one:
+            head, tail = cached.draw(self._random, self.recursion)
+            # The reply may have no record, because a very long name may not fit.
+            if tail.startswith(_ALIAS_START) and (alias := self._alias_in(tail, cached, scope)):
+                return alias
+        else:
+            cached.served_count += 1
+            if cached.wants_order:
+                cached.add_order(self._random, self.recursion)
+            orders = cached.orders
+            head, tail = orders[cached.served_count % len(orders)]
+
         # The id and the question come from this query, which preserves the case of its name.
         return data[:ID_BYTES] + head + data[QUESTION_AT : cached.question_end] + tail
 
     def _alias_in(self, tail: bytes, cached: CachedReply, scope: DnsScope | None) -> Alias | None:
         """Return the CNAME record with which ``tail`` begins, if it must be completed."""
         question = cached.question
-        has_record = tail.startswith(TO_QUESTION)  # A very long name may not fit in the reply.
-        if question.kind not in (A, AAAA) or not has_record:
+        if question.kind not in (A, AAAA):
             return None
 
         target_bytes = int.from_bytes(tail[_ALIAS_DATA_AT - 2 : _ALIAS_DATA_AT])

@@ -8,9 +8,11 @@ may therefore be stale for a short time after it was built (see ``STALE_PER_INST
 
 Most clients use the first record of a reply, so the order must vary. Shuffling and encoding for
 every query would be too slow. Up to ``ORDERS`` encoded orders are therefore served in rotation, and
-one of them is replaced now and then.
+one of them is replaced now and then. A reply with one of several records is cheap to encode, so
+every query gets its own draw.
 """
 
+import bisect
 import itertools
 from collections.abc import Callable
 from typing import Final
@@ -77,9 +79,9 @@ class CachedReply:
     """The encoded orders of a reply, and the fields with which ``ReplyCache`` validates it."""
 
     __slots__ = (
-        "_cumulative_weights", "_is_cheap_to_shuffle", "_reshuffle_every", "_size_limit", "answer",
-        "digest", "good_until_s", "orders", "query_tail", "question", "question_end", "revision",
-        "served_count", "service_revisions", "size",
+        "_cumulative_weights", "_drawn", "_is_cheap_to_shuffle", "_reshuffle_every", "_size_limit",
+        "answer", "digest", "good_until_s", "orders", "query_tail", "question", "question_end",
+        "revision", "served_count", "service_revisions", "size",
     )  # fmt: skip
 
     def __init__(
@@ -108,6 +110,7 @@ class CachedReply:
 
         self.orders: list[tuple[bytes, bytes]] = []
         """For each order, the header without the query id, and the bytes after the question."""
+        self._drawn: dict[int, tuple[bytes, bytes]] = {}  # The results of ``draw``, by record
         self.served_count = 0
         self._size_limit = size_limit
 
@@ -116,7 +119,7 @@ class CachedReply:
         self._cumulative_weights: list[float] = []
         """The running total of the weights if the records are sampled, or else an empty list."""
         is_sampled = len(items) > MANY and 2 * self._records_that_fit() < len(items)
-        if is_sampled:
+        if is_sampled or answer.takes_one:
             self._cumulative_weights = list(itertools.accumulate(item.weight for item in items))
         self._is_cheap_to_shuffle = len(items) <= MANY or is_sampled
         self._reshuffle_every = (
@@ -126,12 +129,25 @@ class CachedReply:
         # ``size`` is the estimated memory of all orders, which counts toward the cache's limit.
         if len(items) < 2:
             self.size = _SMALL_REPLY_BYTES
+        elif answer.takes_one:
+            self.size = len(items) * _SMALL_REPLY_BYTES
         else:
             self.size = ORDERS * min(size_limit, len(items) * _RECORD_BYTES)
 
     def _records_that_fit(self) -> int:
         """Estimate from the size of the first record how many fit in the reply, rounding up."""
         return self._size_limit // len(self.answer.items[0].record) + 1
+
+    def draw(self, random: Callable[[], float], recursion: int) -> tuple[bytes, bytes]:
+        """Return the encoded reply with one record, which is chosen by weight."""
+        totals = self._cumulative_weights
+        at = bisect.bisect(totals, random() * totals[-1], hi=len(totals) - 1)
+        encoded = self._drawn.get(at)
+        if encoded is None:
+            chosen = self.answer.items[at : at + 1]
+            encoded = fit(self.question, self.answer, chosen, self._size_limit, recursion)
+            self._drawn[at] = encoded
+        return encoded
 
     @property
     def wants_order(self) -> bool:

@@ -92,6 +92,8 @@ SPLIT_RECORDS_MAX: Final = 1_000
 SRV weights only give the right proportions if the client receives all records of the answer. This
 many records fit in a TCP message.
 """
+# A reply to a pick name has one record, so only the size of an agent's copy limits the choice.
+_PICK_RECORDS_MAX: Final = 10_000
 _REFRESH_S: Final = 3600
 """Zone transfers are not supported, so the three SOA timers simply match Consul's defaults."""
 _RETRY_S: Final = 600
@@ -265,9 +267,13 @@ class Zone:
         The candidates are the services that the DNS name can mean, in order of preference.
         """
         candidates = meaning.candidates
+        picks = meaning.picks
         hidden: list[str] = []
         if scope is not None:
             candidates, hidden = self._split_by_visibility(candidates, scope)
+            picks, hidden_picks = self._split_by_visibility(picks, scope)
+            if picks and not hidden_picks:
+                hidden = []  # A grant for "orders" must suffice, without one for "orders.pick".
 
         names = tuple(candidate.service for candidate in candidates)
         if self._catalog.awaits_providers(names):
@@ -286,7 +292,8 @@ class Zone:
                 return ZoneAnswer(REFUSED, is_ours=False)
             return self._negative(question, NXDOMAIN, services=names, depends_on_all=True)
 
-        steps = self._instances(question, meaning, candidate, names, scope)
+        is_pick = candidate in picks
+        steps = self._instances(question, meaning, candidate, names, scope, is_pick=is_pick)
         return LargeAnswer(names, steps) if len(registered) > LARGE else at_once(steps)
 
     def _is_above_a_service(self, meaning: OfService, scope: DnsScope | None) -> bool:
@@ -315,25 +322,33 @@ class Zone:
         candidate: Candidate,
         names: tuple[str, ...],
         scope: DnsScope | None,
+        *,
+        is_pick: bool,
     ) -> Steps[ZoneAnswer]:
         """Build the answer from the instances that exist when the first step runs.
 
         ``names`` are all services that the DNS name can mean, on which the answer depends.
         """
         limit = SRV_RECORDS_MAX if question.kind == SRV else RECORDS_MAX
+        shared_limit = SPLIT_RECORDS_MAX
+        if is_pick:
+            limit = _PICK_RECORDS_MAX
+            shared_limit = _PICK_RECORDS_MAX
         tag = candidate.tag
         rule = self._catalog.routing(candidate.service)
 
         rows = self._catalog.rows(candidate.service)
         # If there are too many rows, ``sample_of`` takes the first ones. Rotate the list by a
         # random amount, so that it does not always take the same instances.
-        start = int(self._random() * len(rows)) if len(rows) > SPLIT_RECORDS_MAX else 0
+        start = int(self._random() * len(rows)) if len(rows) > shared_limit else 0
         rows = rows[start:] + rows[:start]
 
-        records = yield from sample_of(rule, rows, tag, limit, SPLIT_RECORDS_MAX)
+        records = yield from sample_of(rule, rows, tag, limit, shared_limit)
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
-            answer = yield from self._service_answer(question, records, rule, ttl_s)
+            answer = yield from self._service_answer(
+                question, records, rule, ttl_s, is_pick=is_pick
+            )
         else:
             is_branch = self._is_above_a_service(meaning, scope)
             if tag and not is_branch:
@@ -347,7 +362,13 @@ class Zone:
         return self._servfail_if_incomplete(answer)
 
     def _service_answer(
-        self, question: Question, records: list[Record], rule: RoutingRule | None, ttl_s: int
+        self,
+        question: Question,
+        records: list[Record],
+        rule: RoutingRule | None,
+        ttl_s: int,
+        *,
+        is_pick: bool,
     ) -> Steps[ZoneAnswer]:
         """Build the answer from the instances that were selected."""
         # An offer is an instance's weight under the routing rule. Compute the offers from these
@@ -357,14 +378,15 @@ class Zone:
 
         if question.kind == SRV:
             domain_label_count = self.names.count_domain_labels(question.labels)
-            items = yield from srv_records(
-                question, domain_label_count, records, offers.rounded(routable), ttl_s
-            )
-            return self._positive(question, items)
+            # Only a list needs whole weights, whose rounding would distort a small share.
+            weighted = map(offers.__getitem__, routable) if is_pick else offers.rounded(routable)
+            items = yield from srv_records(question, domain_label_count, records, weighted, ttl_s)
+            return self._positive(question, items, takes_one=is_pick)
 
         by_address, by_name = yield from shares_by_host(records, routable, offers)
         if by_address:
-            return self._positive(question, address_records(question, by_address, ttl_s))
+            items = address_records(question, by_address, ttl_s)
+            return self._positive(question, items, takes_one=is_pick)
 
         # No instance has an IP address, so offer their host names as aliases.
         return self._positive(question, alias_records(question, by_name, ttl_s), takes_one=True)
