@@ -11,6 +11,7 @@ from math import inf
 
 from waypost._balance.outliers import Ejection
 from waypost._balance.overload import Overload
+from waypost._protocol.routing.weights import effective_weight
 from waypost.model import Instance, InstanceId, Record
 
 
@@ -114,11 +115,11 @@ class TrackedEndpoint:
 
     @property
     def weight(self) -> float:
-        """The registered weight, or 1 if there is none.
+        """The effective weight.
 
-        A weight of 0 also becomes 1. It marks a drained instance, which the pool does not pick.
+        A weight of 0 becomes 1. It marks a drained instance, which the pool does not pick.
         """
-        return self.record.instance.weight or 1
+        return effective_weight(self.record) or 1
 
     @property
     def error_rate(self) -> float:

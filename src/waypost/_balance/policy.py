@@ -45,7 +45,7 @@ class Policy(Protocol):
     """
 
     uses_weights: ClassVar[bool]
-    """Whether the policy multiplies the shares by the registered weights."""
+    """Whether the policy multiplies the shares by the effective weights."""
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to pick from, which are non-empty and sorted by id.
@@ -127,7 +127,7 @@ class Weighted:
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Compute a new schedule, unless instances and weights are unchanged."""
-        slots = slots_of([endpoint.instance.weight for endpoint in endpoints])
+        slots = slots_of([endpoint.weight for endpoint in endpoints])
         # Slow start, overload and zone preference lower an endpoint's ``share`` below 1. Scale the
         # slots by the shares, and convert the results to whole numbers again.
         if any(endpoint.share < 1 for endpoint in endpoints):

@@ -34,6 +34,7 @@ from waypost._balance.shares import LONG_AGO, NEVER, SLOW_START_NS
 from waypost._net.host_port import join_host_port
 from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.weights import is_lowered
 from waypost.errors import NoInstance
 from waypost.model import InstanceId, Record, ServiceName, is_pickable
 
@@ -563,11 +564,18 @@ class ServicePool:
                 why_excluded = routing.why_unused(endpoint)
             else:
                 why_excluded = why_unfit(endpoint.record)
+
+            share = 0.0 if why_excluded else endpoint.share
+            why = why_excluded or endpoint.why
+            has_less = share and is_lowered(endpoint.record)
+            if has_less and routing.group_of(endpoint).policy.uses_weights:
+                share *= endpoint.weight / (endpoint.instance.weight or 1)
+                why = why or "warning"
             return Candidate(
                 id=endpoint.id,
                 address=join_host_port(endpoint.instance.host, endpoint.instance.port),
-                share=0.0 if why_excluded else endpoint.share,
-                why=why_excluded or endpoint.why,
+                share=share,
+                why=why,
                 in_flight=endpoint.in_flight,
                 slowness=endpoint.cost / average_cost,
                 load_weight=endpoint.load_weight,

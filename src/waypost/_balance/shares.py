@@ -53,7 +53,7 @@ def assign_shares(
     """Set the shares and ``why`` of each candidate, and return the time of the next update.
 
     ``expected`` lists all instances that should be serving, whether or not they are healthy.
-    ``uses_weights`` states whether the policy multiplies the shares by the registered weights.
+    ``uses_weights`` states whether the policy multiplies the shares by the effective weights.
     """
     due_ns = _apply_ejections_and_slow_start(candidates, now_ns)
 
@@ -129,7 +129,7 @@ def _prefer_zone(
     """Use only as much of the other zones' capacity as the consumer's zone lacks."""
 
     def weight_of(endpoint: TrackedEndpoint) -> float:
-        return (endpoint.instance.weight or 1.0) if uses_weights else 1.0
+        return endpoint.weight if uses_weights else 1.0
 
     capacities = defaultdict[str, float](float)
     for endpoint in with_share:

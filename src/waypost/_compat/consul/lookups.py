@@ -25,7 +25,6 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from waypost._compat.consul.call import JSON, Build, Call, decode_json, encode_json, read_headers
 from waypost._compat.consul.catalog_view import CatalogView, Render, is_passing
@@ -36,6 +35,7 @@ from waypost._compat.consul.state import ConsulState
 from waypost._compat.listings import default_weight_meta
 from waypost._protocol.routing.offers import Candidate, Offer, Offers, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.weights import with_effective_weight
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
@@ -399,9 +399,7 @@ class Lookup(msgspec.Struct, frozen=True):
                 candidate = member.candidate
                 weight = site_weights.get((member.site, member.key[1])) if site_weights else None
                 if weight is not None:
-                    record = unpack(member.row)
-                    weighted = replace(record, instance=replace(record.instance, weight=weight))
-                    candidate = candidate_of(weighted)
+                    candidate = candidate_of(with_effective_weight(unpack(member.row), weight))
                 candidates.append(candidate)
                 instances.append(_Selected(service, member, accepted, weight))
         return _Selection(instances, candidates)

@@ -65,7 +65,7 @@ class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
     The instance then uses the placeholder port ``NO_PORT``.
     """
     warning: Int = 1
-    """The service's DNS weight while it is in the warning state."""
+    """The service's weight while it is in the warning state. ``routing.weights`` reads it too."""
     enable_tag_override: bool = False
     kind: str = ""
     tagged: dict[str, ServiceAddress] = {}

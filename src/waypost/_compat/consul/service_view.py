@@ -23,6 +23,7 @@ from waypost._compat.consul.node_view import NodesView, ip_family
 from waypost._compat.facts import added_tags, to_consul, whole_weight
 from waypost._compat.listings import equivalent_weight_meta
 from waypost._net.host_port import split_host_port
+from waypost._protocol.routing.weights import effective_weight, is_lowered
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.model import Instance, Record, Revision
 
@@ -53,6 +54,9 @@ class ServicesView:
         service = self._render_common(record, for_discovery=for_discovery)
         if weight is not None:
             _override_weights(service, record.instance, int(weight))
+        elif for_discovery and is_lowered(record):
+            # Frameworks such as Spring and Kratos read the metadata instead of ``Weights``.
+            _show_in_meta(service, record.instance, whole_weight(effective_weight(record)))
         return _add_catalog_fields(service, created_at(record), record.revision)
 
     def render_for_agent(self, record: Record) -> dict[str, Any]:
@@ -188,8 +192,16 @@ def created_at(record: Record) -> Revision:
 def _override_weights(service: dict[str, Any], instance: Instance, shown_weight: int) -> None:
     """Replace both weights of a rendered service with ``shown_weight``, in place.
 
-    Consul has one weight for a passing service and one for a service in the warning state. The
-    registered values are saved in the metadata, so that they can be restored if a tool reads this
+    Consul has one weight for a passing service and one for a service in the warning state.
+    """
+    _show_in_meta(service, instance, shown_weight)
+    service["Weights"] = {"Passing": shown_weight, "Warning": shown_weight}
+
+
+def _show_in_meta(service: dict[str, Any], instance: Instance, shown_weight: int) -> None:
+    """Put a weight into the metadata of a rendered service, in place.
+
+    The registered weights are saved there too, so that they can be restored if a tool reads this
     entry and registers it again.
     """
     registered = service["Weights"]
@@ -199,7 +211,6 @@ def _override_weights(service: dict[str, Any], instance: Instance, shown_weight:
     saved_weights = equivalent_weight_meta(meta, shown_weight, passing, registered["Warning"])
 
     service["Meta"] = meta | saved_weights
-    service["Weights"] = {"Passing": shown_weight, "Warning": shown_weight}
 
 
 def _needs_locality(instance: Instance, extras: Extras, *, from_consul: bool) -> bool:

@@ -36,8 +36,9 @@ from waypost._compat.eureka.bodies import (
     class_of,
 )
 from waypost._compat.eureka.names import app_of, id_of, instance_id_of, service_of
-from waypost._compat.facts import facts_of, facts_to_add, with_facts
+from waypost._compat.facts import facts_of, facts_to_add, whole_weight, with_facts
 from waypost._net.host_port import join_host_port
+from waypost._protocol.routing.weights import effective_weight, is_lowered
 from waypost._protocol.schemes import declares_tls
 from waypost.model import NO_PORT, Instance, Record, validate_instance
 
@@ -199,6 +200,7 @@ def info_of_record(
     # An operator may have changed the weight since the client registered its metadata.
     if instance.weight is not None:
         meta = meta | facts_to_add(instance, {"weight": facts_of(instance)["weight"]})
+    meta = meta | _lowered_weight(record)
     port, secure_port = _eureka_ports(instance)
     plain_meta = {key: value for key, value in meta.items() if not key.startswith(PREFIX)}
 
@@ -233,6 +235,11 @@ def _stored_data_center(meta: dict[str, str]) -> DataCenter:
         _MY_CENTER_CLASS if meta.get(_CENTER_CLASS) == _MY_CENTER_CLASS else DEFAULT_CENTER_CLASS
     )
     return DataCenter(name if name in _DATA_CENTERS else DATA_CENTER, class_name)
+
+
+def _lowered_weight(record: Record) -> dict[str, str]:
+    """Return the metadata that shows the effective weight, if a warning has lowered it."""
+    return {"weight": str(whole_weight(effective_weight(record)))} if is_lowered(record) else {}
 
 
 def _pairs_under(meta: dict[str, str], prefix: str) -> dict[str, str]:
@@ -283,7 +290,7 @@ def _info_of_foreign_record(
     secure = instance.port if has_tls else named_secure
 
     metadata = {key: value for key, value in instance.meta.items() if not key.startswith(PREFIX)}
-    metadata |= facts_to_add(instance, facts_of(instance))
+    metadata |= facts_to_add(instance, facts_of(instance)) | _lowered_weight(record)
     if instance.tags:
         metadata.setdefault("tags", ",".join(instance.tags))
     if instance.node:

@@ -18,11 +18,13 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from waypost._compat.facts import whole_weight
 from waypost._compat.listings import default_weight_meta, equivalent_weight_meta
 from waypost._compat.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._compat.nacos.names import NacosName
 from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
 from waypost._protocol.routing.rules import RoutingRule
+from waypost._protocol.routing.weights import is_lowered
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.offers import offers_for
@@ -66,7 +68,10 @@ def encode_host(name: NacosName, record: Record, offer: Offer) -> EncodedHost | 
             # Some hosts have fractional weights, but the weight in the metadata must be an
             # integer. Rounding would change the ratios, so all weights are scaled up.
             added = equivalent_weight_meta(metadata, offer.scaled_weight, host.weight)
-            host = replace(host, metadata={**metadata, **added})
+            host = replace(host, weight=candidate.weight, metadata={**metadata, **added})
+        elif is_lowered(record):
+            added = equivalent_weight_meta(metadata, whole_weight(candidate.weight), host.weight)
+            host = replace(host, weight=candidate.weight, metadata={**metadata, **added})
         elif offer.must_state_weight:
             # Another host has a weight above 1, and Kratos would count a missing weight as 100.
             host = replace(host, metadata={**metadata, **default_weight_meta(metadata)})

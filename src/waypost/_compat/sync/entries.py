@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from waypost._compat.facts import facts_of, with_facts
 from waypost._net.host_port import join_host_port, parse_host_port
+from waypost._protocol.routing.weights import warning_weight, with_warning_weight
 from waypost.errors import Invalid
 from waypost.model import (
     MTLS_KEY,
@@ -112,9 +113,10 @@ def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
     # Remove the ``NOTES_KEY`` metadata. It contains the id and node of the source instance, which
     # would be wrong for the synced instance.
     meta.pop(NOTES_KEY, None)
+    copy = with_warning_weight(replace(instance, id=copy_id, meta=meta), warning_weight(instance))
 
     health = "critical" if entry.is_spare else entry.health
-    return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), health, spelling)
+    return BackendEntry(copy_id, copy, health, spelling)
 
 
 def digest(text: str) -> str:
@@ -124,7 +126,8 @@ def digest(text: str) -> str:
 def flat_meta(instance: Instance) -> dict[str, str]:
     """Return the metadata, with additional keys for the tags and the facts."""
     tags = ",".join(instance.tags)
-    return instance.meta | facts_of(instance) | ({"tags": tags} if tags else {})
+    meta = {key: value for key, value in instance.meta.items() if key != NOTES_KEY}
+    return meta | facts_of(instance) | ({"tags": tags} if tags else {})
 
 
 def read_instance(

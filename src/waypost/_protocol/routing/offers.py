@@ -11,8 +11,8 @@ There is one exception to the last criterion. A suspect instance may still work,
 share keeps it unless a healthy instance can take over. For example, under a split between v1 and
 v2, the suspect instances of v2 get calls if v2 has no healthy one, however healthy v1 is.
 
-An instance's *own weight* is the one that it has registered. For clients that know only weights,
-the *equivalent weight* combines it with the version's share. For example, if v1 and v2 have the
+An instance's *own weight* is its ``effective_weight``. For clients that know only weights, the
+*equivalent weight* combines it with the version's share. For example, if v1 and v2 have the
 shares 75% and 25% and one instance each, the equivalent weights are 255 and 85.
 
 A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
@@ -29,6 +29,7 @@ import msgspec
 from waypost._protocol.routing.preference import REJECTED, SHARED, shares_among, tier_of
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._protocol.routing.weights import effective_weight
 from waypost.model import Health, Record, Role, is_drained, is_resolvable
 
 # The values of an instance's ``contact``: how recently the registry has heard from it.
@@ -137,13 +138,12 @@ def candidate_of(record: Record) -> Candidate:
     if record.suspect:
         contact = UNCONFIRMED if is_unconfirmed(record) else SUSPECT
     fails_check = record.silence is not None and record.silence.is_of_checks
-    weight = 1.0 if instance.weight is None else instance.weight
 
     return Candidate(
         instance.version,
         record.health,
         contact,
-        weight,
+        effective_weight(record),
         is_resolvable(record),
         is_drained(record),
         fails_check,

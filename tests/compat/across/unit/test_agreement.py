@@ -95,7 +95,10 @@ async def compare(
     traefik = (await get(f"/api/v1/traefik?service={name}"))["http"]["services"][name]
     srv = (await DnsClient(server).query(f"{name}.service.consul", "SRV")).rr
     weights: dict[str, Weights] = {
-        "Consul": {each["Port"]: each["Weights"]["Passing"] for each in consul},
+        "Consul": {
+            each["Port"]: each["Weights"]["Warning" if each["Port"] in warned else "Passing"]
+            for each in consul
+        },
         "Nacos": {each["port"]: each["weight"] for each in nacos},
         "Traefik": {
             int(each["url"].rpartition(":")[2]): each["weight"]
@@ -112,8 +115,6 @@ async def compare(
         "resolve": {each.port for each in (await registry.resolve(name)).instances},
     }
     assert called == dict.fromkeys(called, fractions.keys())
-    if warned:
-        del weights["DNS"]  # As in Consul, a warning lowers the own weight.
     for api, some in weights.items():
         shown = {port: weight / sum(some.values()) for port, weight in some.items()}
         assert shown == pytest.approx(fractions, abs=0.02), api

@@ -22,10 +22,12 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._compat.facts import from_addresses, ports_in, to_consul, whole_weight
+from waypost._compat.listings import weights_to_restore
 from waypost._compat.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
 from waypost._compat.sync.http_backend import HttpBackend, paced, refusal
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.pipelining import PipelinedResponse, get_each
+from waypost._protocol.routing.weights import warning_weight, with_warning_weight
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 from waypost.model import NO_PORT, Health
 
@@ -149,6 +151,11 @@ def entry_of(row: Row) -> BackendEntry:
         tags=service.tags or (),
         ports=ports | {port.name: port.port for port in service.ports or ()},
     )
+    if service.weights:
+        # A Waypost node lists other weights during a split, and records the registered ones.
+        registered = weights_to_restore(service.weights.passing, meta)
+        warning = int(registered[1]) if len(registered) == 2 else service.weights.warning
+        instance = with_warning_weight(instance, warning)
 
     key = f"{node.node}\n{service.id}"
     return BackendEntry(key, instance, _health_of(row.checks or ()), service.service)
@@ -190,7 +197,7 @@ def service_of(copy: BackendEntry) -> Service:
         port=instance.port,
         tags=instance.tags + added_tags,
         meta={_NOT_IN_KEY.sub("_", key): value for key, value in pairs},
-        weights=_Weights(passing=whole_weight(instance.weight) or 1),
+        weights=_Weights(whole_weight(instance.weight) or 1, warning_weight(instance)),
         tagged_addresses=tagged or None,
     )
 

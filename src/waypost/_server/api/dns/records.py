@@ -1,13 +1,14 @@
 """Build the address, CNAME and SRV records for the instances of a service.
 
 A DNS record's share decides how often it comes first in a reply. It is the relative weight that the
-service's routing rule gives the instance (``Offer.weight``), or else the instance's own weight.
+service's routing rule gives the instance (``Offer.weight``), or else its effective weight.
 """
 
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 from waypost._protocol.routing.offers import Candidate, Offer, Offers
+from waypost._protocol.routing.weights import effective_weight
 from waypost._server.api.dns.answers import DnsRecord
 from waypost._server.api.dns.message import (
     AAAA,
@@ -74,7 +75,7 @@ def shares_by_host(
     for record, candidate in zip(records, candidates, strict=True):
         yield
         host = read_host(record.instance.host)
-        share = offers[candidate].weight or _own_weight(record)
+        share = offers[candidate].weight or candidate.weight
         if isinstance(host, bytes):
             by_address[host] = by_address.get(host, 0) + share
         elif host is not None:
@@ -122,7 +123,7 @@ def srv_records(
             share = offer.weight
             scale = _HAPROXY_STEP
         else:
-            share = _own_weight(record)
+            share = effective_weight(record)
             scale = own_scale
         weight = min(max(round(share * scale), 1), WEIGHT_MAX)
 
@@ -141,23 +142,13 @@ def address_kind(address: bytes) -> int:
     return A if len(address) == 4 else AAAA
 
 
-def _own_weight(record: Record) -> float:
-    """Return an instance's own weight as Consul shows it.
-
-    The default weight is 1. An instance in the warning state has a weight of at most 1.
-    """
-    weight = record.instance.weight
-    weight = 1.0 if weight is None else weight
-    return min(weight, 1.0) if record.health == "warning" else weight
-
-
 def _scale_of(records: Iterable[Record]) -> float:
     """Return the factor that scales instance weights to SRV weights, preserving their ratios.
 
     SRV weights are integers, and HAProxy reduces them to 256 levels (``ha_weight`` in
     ``resolvers.c``).
     """
-    shares = {float(_own_weight(record)) for record in records}
+    shares = {effective_weight(record) for record in records}
     heaviest = max(shares)
     if len(shares) == 1:  # Equal weights have no ratios to preserve.
         return 1

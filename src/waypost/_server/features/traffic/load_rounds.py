@@ -17,6 +17,7 @@ import msgspec
 
 from waypost._balance.load_weights import REPORT_S, LoadWeights
 from waypost._protocol.native import wire
+from waypost._protocol.routing.weights import effective_weight
 from waypost._server.catalog.state import Catalog
 from waypost._server.indexes import discard_from
 from waypost._server.registry.peers import Channel, PeerChannels
@@ -111,7 +112,7 @@ class LoadRounds:
         self._reporters.add((load.id, load.process % _PROCESSES_MAX))
         if load.service in self._listeners:
             record = self._catalog().find(load.service, load.id)
-            weight = record.instance.weight if record else None
+            weight = effective_weight(record) if record else None
             self._services[load.service].add(load, weight or 1.0)
         if self._timer is None:
             self._begin_round()

@@ -27,6 +27,7 @@ from waypost._protocol.routing.preference import (
 )
 from waypost._protocol.routing.rules import RoutingRule
 from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._protocol.routing.weights import effective_weight, with_effective_weight
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry
@@ -322,9 +323,7 @@ def _split_of(
 
 def _reweighted(record: Record, weights: Weights) -> Record:
     weight = weights.get((record.site, record.instance.id))
-    if weight is None:
-        return record
-    return replace(record, instance=replace(record.instance, weight=float(weight)))
+    return record if weight is None else with_effective_weight(record, weight)
 
 
 def _merged(
@@ -411,7 +410,7 @@ def weights_across(sites: Iterable[tuple[Sequence[Record], RoutingRule | None]])
     for records, rule in sites:
         offers = Offers(rule, records)
         # A site keeps the sum of its weights, so that a larger site gets more calls.
-        total = sum(record.instance.weight or 1.0 for record in records if offers.serves(record))
+        total = sum(effective_weight(record) for record in records if offers.serves(record))
         for record in records:
             offer = offers.of(record)
             # A failed instance that lookups still show keeps its own weight. Any other instance
