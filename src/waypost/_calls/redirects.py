@@ -1,13 +1,36 @@
-"""Corrects the URLs of redirects.
+"""Decides which redirects may lead to a service, and corrects the URLs of a service's redirects.
 
 An instance may see another scheme or host name than its caller used, and write those into a
-redirect. These functions restore the caller's.
+redirect. ``as_called`` and ``with_scheme`` restore the caller's.
 """
 
 from contextlib import suppress
 from urllib.parse import urlsplit
 
+from waypost._calls.router import CallRouter
 from waypost._protocol.calls.destinations import Destination
+
+
+def refusal_of_redirect(router: CallRouter, source: str | None, service_host: str) -> str | None:
+    """Return the reason why a request must not go to a service, or None if it may.
+
+    A redirect leads to a service only if it came from a service. Otherwise, any server that the
+    program fetches from could call services with the program's identity. ``source`` is the URL
+    whose response has redirected to the request, or None if the program has made the request.
+    """
+    if source is None:
+        return None
+
+    host = ""
+    with suppress(ValueError):  # A malformed URL names no service.
+        url = urlsplit(source)
+        host = url.hostname or ""
+        if host and router.has_served(host, url.port, url.scheme):
+            return None
+    return (
+        f"The host {host!r} is not a service, so its redirect to the service at {service_host!r} "
+        "was refused. If you trust that host, request the service's URL directly."
+    )
 
 
 def as_called(location: str, destination: Destination, called_url: str) -> str:

@@ -221,6 +221,15 @@ class CallRouter:
 
     # Lookups that do not block
 
+    def has_served(self, host: str, port: int | None, scheme: str) -> bool:
+        """Return True if a host that has just responded is a service, for any router."""
+        host = host.lower().removesuffix(".")
+        if host.endswith(SUFFIX) or isinstance(self._find_cached(host, port, scheme), Route):
+            return True
+
+        has_other_port = port not in (None, DEFAULT_PORTS.get(scheme))
+        return _shared.has_route(f"{host}:{port}" if has_other_port else host)
+
     def _find_cached(self, host: str, port: int | None, scheme: str) -> _Lookup:
         """Return the result of ``find`` if it is known, or else a blocking function to get it."""
         host = host.lower().removesuffix(".")
@@ -451,6 +460,10 @@ class _SharedClients:
     def add(self, router: CallRouter) -> None:
         with self._lock:
             self._routers.add(router)
+
+    def has_route(self, key: str) -> bool:
+        with self._lock:
+            return any(key in router.routes for router in self._routers)
 
     def drop_released(self) -> None:
         """Remove the routes to the services that a client has released, and no longer watches.

@@ -15,6 +15,7 @@ from waypost._balance.retries import NO_OTHER_INSTANCE
 from waypost._calls.call import SyncCall, timeout_of_call
 from waypost._calls.mutual_tls import MutualTls, context_for
 from waypost._calls.next_attempt import Step
+from waypost._calls.redirects import refusal_of_redirect
 from waypost._calls.request import HeaderItems
 from waypost._calls.router import CallRouter, shared_route
 from waypost._client.consumer.service import LiveService
@@ -23,7 +24,11 @@ from waypost.errors import NoInstance
 from waypost.integrations.httpx._call import classify_httpx_error, timeouts_of_attempt
 from waypost.integrations.httpx._connections import resolving_first, with_spares
 from waypost.integrations.httpx._deferred_context import DeferredContext
-from waypost.integrations.httpx._internals import wrap_network_backend
+from waypost.integrations.httpx._internals import (
+    REDIRECTED_BY,
+    annotate_redirects,
+    wrap_network_backend,
+)
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import origin_of, url_of
 
@@ -53,7 +58,8 @@ class HttpClients:
     used only for requests that are safe to retry.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, router: CallRouter) -> None:
+        self._hooks = {"request": [partial(_prepare_redirect, router)]}
         self._clients: _Clients | None = None
         self._lock = threading.Lock()
         self._secured: dict[tuple[str, bool], tuple[MutualTls, httpx2.Client]] = {}
@@ -78,7 +84,7 @@ class HttpClients:
                 verify=DeferredContext(cache(httpx2.create_ssl_context)),
                 mounts={"http://": _mutual_tls_transport(context, keep_alive=keep_alive)},
                 trust_env=False,
-                event_hooks={"request": [_clear_tls_name_of_redirect]},
+                event_hooks=self._hooks,
             )
             self._secured[key] = (context, client)
             return client
@@ -113,10 +119,10 @@ class HttpClients:
     def _ensure_clients(self) -> _Clients:
         with self._lock:
             if self._clients is None:
+                annotate_redirects(httpx2)
                 context = DeferredContext(cache(httpx2.create_ssl_context))
                 make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
-                hooks = {"request": [_clear_tls_name_of_redirect]}
-                make_direct = partial(make, trust_env=False, event_hooks=hooks)
+                make_direct = partial(make, trust_env=False, event_hooks=self._hooks)
                 no_reuse = httpx2.Limits(max_keepalive_connections=0)
                 self._clients = _Clients(
                     keep_alive=make_direct(transport=_plain_transport(context)),
@@ -168,11 +174,18 @@ def _mutual_tls_transport(context: MutualTls, *, keep_alive: bool) -> httpx2.Bas
     return Transport()
 
 
-def _clear_tls_name_of_redirect(request: httpx2.Request) -> None:
-    """Remove the service's TLS name from a redirect to another server."""
-    provider_origin = request.extensions.get(PROVIDER_EXTENSION)
-    if provider_origin not in (None, origin_of(str(request.url))):
-        request.extensions = {**request.extensions, "sni_hostname": None}
+def _prepare_redirect(router: CallRouter, request: httpx2.Request) -> None:
+    """Treat the provider's address as a service, and keep its TLS name from other servers."""
+    extensions = dict(request.extensions)
+    provider_origin = extensions.get(PROVIDER_EXTENSION)
+    if extensions.get(REDIRECTED_BY) == provider_origin:
+        del extensions[REDIRECTED_BY]
+
+    if origin_of(str(request.url)) != provider_origin:
+        extensions["sni_hostname"] = None
+    elif refusal := refusal_of_redirect(router, extensions.get(REDIRECTED_BY), request.url.host):
+        raise httpx2.ConnectError(refusal, request=request)
+    request.extensions = extensions
 
 
 class RequestOptions(TypedDict, total=False):

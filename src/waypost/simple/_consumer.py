@@ -95,7 +95,7 @@ class ServiceConsumer:
         else:
             balancer = Balancer(policy=policy)
         self._router = router_of(balancer)
-        self._http = HttpClients()
+        self._http = HttpClients(self._router)
         self._lock = threading.Lock()
 
     def get_service_url(

@@ -39,7 +39,7 @@ def restore_libraries() -> Iterator[None]:
         *(httpx2.HTTPTransport, httpx2.AsyncHTTPTransport),
         *(httpx, httpx._api, httpx2, httpx2._api),
         *(urllib3.HTTPConnectionPool, urllib3.PoolManager, urllib3.ProxyManager),
-        *(urllib.request, urllib.request.AbstractHTTPHandler),
+        *(urllib.request, urllib.request.AbstractHTTPHandler, urllib.request.HTTPRedirectHandler),
     ]
     saved = [(owner, *member) for owner in owners for member in vars(owner).items()]
     yield
@@ -103,12 +103,12 @@ async def test_call_is_balanced_and_its_connections_close(name: str) -> None:
 async def test_redirect_to_a_service_bypasses_the_proxy(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with orders(), replicas(URL, count=1) as proxy:
+    async with orders(URL), replicas(count=1) as proxy:
         monkeypatch.setenv("http_proxy", f"http://user:secret@127.0.0.1:{proxy.ports[0]}")
         async with client(name) as call:
-            head = (await call("GET", f"http://127.0.0.1:{proxy.ports[0]}/")).text
+            head = (await call("GET", URL)).text
 
-        assert len(proxy.requests) == 1
+        assert not proxy.requests
         assert head.startswith("get / ")
         assert "authorization" not in head
 
@@ -218,7 +218,10 @@ async def test_bare_pool_keeps_its_class_retries_and_redirects() -> None:
         await wait_until(lambda: not group.connections, "the connections are closed")
 
 
-async def test_proxy_manager_calls_a_service_directly() -> None:
+async def test_proxy_manager_bypasses_the_proxy_of_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("HTTP_PROXY", "proxy.invalid:80")
     patch()
     async with orders():
         with urllib3.ProxyManager("http://proxy.invalid", proxy_headers={"a": "secret"}) as manager:

@@ -10,17 +10,25 @@ If an instance requires TLS although the URL has "http", the attempt takes a det
 It goes to an HTTPS handler, which calls the patched ``do_open`` again.
 """
 
+import sys
+from contextvars import ContextVar
 from functools import partial, wraps
-from typing import Any
+from typing import Any, Final
 
 from waypost.integrations._client_patches import balancer_for, is_service
 lazy from waypost._calls.balancer import router_of
+lazy from waypost._calls.chosen_proxy import is_chosen
+lazy from waypost._calls.redirects import refusal_of_redirect
 lazy from waypost.integrations._urllib.call import open_by_name
+
+# The URL whose redirect urllib is following.
+_redirected_by: Final = ContextVar[str | None]("waypost_redirected_by", default=None)
 
 
 def install(module: Any, registry: Any) -> None:
     plain_open = module.AbstractHTTPHandler.do_open
     plain_bypass = module.proxy_bypass
+    proxy_open_code = module.ProxyHandler.proxy_open.__code__
 
     @wraps(plain_open)
     def do_open(self: Any, http_class: Any, req: Any, **options: Any) -> Any:
@@ -35,6 +43,11 @@ def install(module: Any, registry: Any) -> None:
 
     def balance(handler: Any, http_class: Any, request: Any, options: dict[str, Any]) -> Any:
         """Send a request to the instances of its service, and return the response."""
+        router = router_of(balancer_for(registry))
+        # A handler may make a request of its own during a redirect. That one has no history.
+        is_redirect = hasattr(request, "redirect_dict") and not request.has_proxy()
+        if is_redirect and (why := refusal_of_redirect(router, _redirected_by.get(), request.host)):
+            raise module.URLError(why)
 
         def send(attempt: Any, uses_tls: bool) -> Any:
             # An "https" URL always uses TLS, so only an "http" URL can have the wrong handler.
@@ -42,7 +55,7 @@ def install(module: Any, registry: Any) -> None:
                 return _send_with_https_handler(module, handler.parent, attempt)
             return send_attempt(handler, http_class, attempt, options)
 
-        return open_by_name(router_of(balancer_for(registry)), request, send)
+        return open_by_name(router, request, send)
 
     def send_attempt(handler: Any, http_class: Any, attempt: Any, options: dict[str, Any]) -> Any:
         """Send an attempt to its instance, to which its ``waypost_connect`` connects."""
@@ -52,11 +65,29 @@ def install(module: Any, registry: Any) -> None:
 
     @wraps(plain_bypass)
     def proxy_bypass(host: str, *arguments: Any, **options: Any) -> Any:
-        # A request to a service never goes through the proxy in a variable such as $http_proxy.
-        return is_service(host) or plain_bypass(host, *arguments, **options)
+        if not is_service(host):
+            return plain_bypass(host, *arguments, **options)
+
+        # A ``ProxyHandler`` asks about every proxy, but does not say which. Its method cannot be
+        # patched instead, because the existing handlers have already bound it.
+        caller = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
+        return not (caller.f_code is proxy_open_code and is_chosen(caller.f_locals["proxy"]))
 
     module.AbstractHTTPHandler.do_open = do_open
     module.proxy_bypass = proxy_bypass
+    for status in 301, 302, 303, 307, 308:
+        name = f"http_error_{status}"
+        follow = getattr(module.HTTPRedirectHandler, name)
+        setattr(module.HTTPRedirectHandler, name, _noting_source(follow))
+
+
+def _noting_source(plain_follow: Any) -> Any:
+    @wraps(plain_follow)
+    def follow(self: Any, req: Any, *arguments: Any, **options: Any) -> Any:
+        with _redirected_by.set(req.full_url):
+            return plain_follow(self, req, *arguments, **options)
+
+    return follow
 
 
 def _send_with_https_handler(module: Any, opener: Any, attempt: Any) -> Any:

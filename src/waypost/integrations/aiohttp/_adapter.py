@@ -32,8 +32,9 @@ from waypost._calls.balancer import (
     router_of,
 )
 from waypost._calls.call import AsyncCall
+from waypost._calls.chosen_proxy import is_chosen
 from waypost._calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_websocket
-from waypost._calls.redirects import as_called, with_scheme
+from waypost._calls.redirects import as_called, refusal_of_redirect, with_scheme
 from waypost._calls.request import HeaderItems, bytes_of
 from waypost._calls.route import Route
 from waypost._calls.router import CallRouter
@@ -43,6 +44,7 @@ from waypost._protocol.calls.destinations import Destination
 from waypost._protocol.schemes import TLS_SCHEMES
 from waypost.integrations.aiohttp._connections import Attempt, Connector
 from waypost.integrations.aiohttp._internals import call_identity, total_timeout
+from waypost.integrations.aiohttp._redirects import redirected_by, send_to_other_host
 
 _UNSENT_ERRORS: Final = (
     aiohttp.ClientConnectorError,
@@ -193,7 +195,7 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
 
     Middlewares that come later in the list see each attempt. Requests raise
     ``aiohttp.ClientConnectorError`` if the service has no available instance. Requests to other
-    hosts are passed through unchanged.
+    hosts, and those for which the program has chosen a proxy, are passed through unchanged.
 
     Args:
         balancer: The load-balancing and retry settings. Defaults to ``Balancer()``, which uses the
@@ -205,6 +207,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
     router = router_of(balancer)
 
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
+        if request.proxy is not None and is_chosen(request.proxy):
+            return await send_to_other_host(handler, request)
+
         url = request.url
         host = url.raw_host or ""
         port = url.explicit_port
@@ -212,7 +217,7 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
         if route is None:
             route = await router.find_async(host, port, url.scheme)
             if route is None:  # The host is not a service.
-                return await handler(request)
+                return await send_to_other_host(handler, request)
         elif route.service.freshness.must_catch_up():
             # The cached instances may be outdated, so wait for the registry. Leave half of the
             # session's timeout for the call. A middleware cannot see the request's own timeout.
@@ -220,6 +225,9 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
             with suppress(TimeoutError):
                 async with asyncio.timeout(total_s / 2 if total_s else None):
                     await route.catch_up()
+
+        if refusal := refusal_of_redirect(router, redirected_by(request), host):
+            raise aiohttp.ClientConnectorError(request.connection_key, OSError(None, refusal))
 
         # aiohttp repeats a request after a connection error, but a call makes its own retries.
         # ``_prevent_repeat`` below remembers the error, so that the repetition fails here at once.
@@ -256,7 +264,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             wrapper = Connector.install(connector)
         self._connection_groups = wrapper.groups
 
-        if request.proxy is not None:  # Instances are always called directly.
+        if request.proxy is not None:  # It comes from the environment.
             request.update_proxy(None, None, None)
         self._tls_name = request.server_hostname
         self.needs_tls = url.scheme in TLS_SCHEMES

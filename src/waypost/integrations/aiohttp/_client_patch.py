@@ -1,7 +1,7 @@
 """Adds a last middleware to every request of aiohttp, because any redirect may name a service.
 
 A request takes so little CPU time that each additional coroutine would add about 0.5%. The
-functions here therefore return their awaitables.
+functions here therefore return their awaitables. Only a request to another host gets one more.
 """
 
 import inspect
@@ -10,6 +10,7 @@ from types import MethodType
 from typing import Any
 
 from waypost.integrations._client_patches import balancer_for, is_service, require
+from waypost.integrations.aiohttp._redirects import send_to_other_host
 lazy from waypost.integrations.aiohttp._adapter import balanced
 
 
@@ -58,9 +59,11 @@ def _sender(registry: Any) -> Any:
     def send(handler: Any, request: Any) -> Any:
         # An adapter sets ``waypost_attempt`` while it sends a request to an instance. If it is set
         # here, the application's own Waypost middleware has already balanced the request.
-        if is_service(request.url.raw_host) and not getattr(request, "waypost_attempt", None):
+        if getattr(request, "waypost_attempt", None):
+            return handler(request)
+        if is_service(request.url.raw_host):
             return adapter()(request, handler)
-        return handler(request)
+        return send_to_other_host(handler, request)
 
     return send
 

@@ -11,6 +11,7 @@ lazy import grpc
 from waypost.integrations._client_patches import balancer_for, is_service
 lazy from waypost._protocol.calls.call_target import TARGET_HEADER
 lazy from waypost.integrations.grpc._internals import expose_interceptors
+lazy from waypost.integrations.grpc._named_channel import has_chosen_proxy
 lazy from waypost.integrations.grpc._sync_channel import SyncChannel
 lazy from waypost.integrations.grpc.aio import _AioChannel  # pyright: ignore[reportPrivateUsage]
 
@@ -36,6 +37,7 @@ def install(module: Any, registry: Any) -> None:
             cls is not channel_class
             or not is_service(target)
             or _is_for_instance(settings["options"])
+            or has_chosen_proxy(settings["options"])
         ):
             return object.__new__(cls)
 

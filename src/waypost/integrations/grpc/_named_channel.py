@@ -17,7 +17,9 @@ import grpc
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.call import CONNECT_S, BalancedCall
+from waypost._calls.chosen_proxy import is_chosen
 from waypost._calls.instance_pools import InstancePools
+from waypost._calls.request import text_of
 from waypost._calls.router import LITERAL, SUFFIX, candidates_of
 from waypost._client.consumer.service import LiveService
 from waypost._net.host_port import join_host_port
@@ -40,8 +42,14 @@ _BASE_OPTIONS: Final = {
     # otherwise inherit the reconnect backoff of the old connection.
     "grpc.use_local_subchannel_pool": 1,
     "grpc.max_reconnect_backoff_ms": 1_000,
-    "grpc.enable_http_proxy": 0,
 }
+
+
+def has_chosen_proxy(options: Options) -> bool:
+    """Return True if the options of a channel name a proxy that the program has chosen."""
+    named = dict(options)
+    is_enabled = bool(named.get("grpc.enable_http_proxy", True))
+    return is_enabled and is_chosen(text_of(named.get("grpc.http_proxy", "")))
 
 
 def method_classes(base: type, api: Any) -> dict[str, Callable[..., Any]]:
@@ -130,6 +138,7 @@ class NamedChannel:
 
         key = "grpc.ssl_target_name_override" if to.uses_tls else "grpc.default_authority"
         defaults: dict[str, Any] = {**_BASE_OPTIONS, key: to.authority}
+        defaults["grpc.enable_http_proxy"] = int(has_chosen_proxy(self._sub_options))
         if len(self._service().pool.endpoints) > 1:
             # Despite its name, this option is the connect timeout. The default is 20 seconds.
             defaults["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)

@@ -17,6 +17,9 @@ from waypost.integrations._client_patches import (
     require,
     with_method,
 )
+from waypost.integrations.httpx._internals import annotate_redirects
+lazy from waypost._calls.chosen_proxy import is_chosen
+lazy from waypost._net.host_port import url_host
 lazy from waypost.integrations._library_changes import warn_of_missing
 lazy from waypost.integrations.httpx._deferred_context import DeferredContext
 lazy from waypost.integrations.httpx._transports import transport_over
@@ -28,6 +31,7 @@ _POOL_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive
 
 def install(module: Any, registry: Any) -> None:
     require(module, (0, 25, 1))
+    annotate_redirects(module)
     sync_class = module.HTTPTransport
     async_class = module.AsyncHTTPTransport
     original_handle = sync_class.handle_request
@@ -95,6 +99,10 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
 
     try:
         pool = transport._pool
+        proxy = getattr(pool, "_proxy_url", None)
+        if proxy and is_chosen(f"{proxy.scheme.decode()}://{_authority_of(proxy)}"):
+            return None
+
         options = {name: getattr(pool, f"_{name}") for name in _POOL_OPTIONS}
         limits = {name: getattr(pool, f"_{name}") for name in _POOL_LIMITS}
         options["limits"] = module.Limits(**limits)
@@ -115,6 +123,10 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
         module, make_transport, balancer_for(registry), is_async=is_async, **options
     )
     return transport.__dict__.setdefault(POOLS, adapter)
+
+
+def _authority_of(url: Any) -> str:
+    return f"{url_host(url.host.decode())}:{url.port or ''}"
 
 
 def _also_closing_adapter(original_close: Any) -> Any:

@@ -2,11 +2,37 @@
 
 import sys
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial, wraps
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
 from waypost.integrations._library_changes import warn_of_missing
+
+REDIRECTED_BY: Final = "waypost_redirected_by"
+"""The request extension with the origin that has redirected to the request."""
+
+
+@cache
+def annotate_redirects(module: Any) -> None:
+    """Make all clients of a library set ``REDIRECTED_BY``, and change nothing else.
+
+    A transport cannot find that origin by itself, because another transport may have requested it.
+    """
+    try:
+        client_class = module._client.BaseClient
+        original_build = client_class._build_redirect_request
+    except AttributeError as error:
+        warn_of_missing(module, str(error.name), "any host can redirect a request to a service")
+        return
+
+    @wraps(original_build)
+    def build(self: Any, request: Any, *arguments: Any, **options: Any) -> Any:
+        redirect = original_build(self, request, *arguments, **options)
+        source = f"{request.url.scheme}://{request.url.netloc.decode()}"
+        redirect.extensions = {**redirect.extensions, REDIRECTED_BY: source}
+        return redirect
+
+    client_class._build_redirect_request = build
 
 
 def wrap_network_backend(

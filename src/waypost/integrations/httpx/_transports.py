@@ -17,16 +17,18 @@ from functools import cache, cached_property, partial
 from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
 from waypost._calls.balancer import Balancer, router_of
+from waypost._calls.chosen_proxy import is_chosen
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.redirects import with_scheme
+from waypost._calls.redirects import refusal_of_redirect, with_scheme
 from waypost._protocol.calls.destinations import Destination
 from waypost.integrations.httpx._call import AsyncHttpxCall, SyncHttpxCall, TransportState
 from waypost.integrations.httpx._connections import InstanceTransport
 from waypost.integrations.httpx._deferred_context import DeferredContext
-from waypost.integrations.httpx._internals import proxy_transport
+from waypost.integrations.httpx._internals import REDIRECTED_BY, annotate_redirects, proxy_transport
 from waypost.integrations.httpx._library import HttpxLibrary
 from waypost.model import Instance
 
+_LIBRARIES: Final = ("httpx2", "httpx")
 _TLS_OPTIONS: Final = ("verify", "cert", "trust_env")
 _CLIENT_OPTIONS: Final = ("verify", "trust_env", "http1", "http2", "limits", "proxy")
 
@@ -44,8 +46,8 @@ class TransportOptions(TypedDict, total=False):
         http1: Whether to allow HTTP/1.1.
         http2: Whether to allow HTTP/2.
         limits: The connection pool limits, which apply to each instance separately.
-        proxy: The proxy for hosts that are not services. Instances are always called directly,
-            regardless of this option and the environment.
+        proxy: The proxy for all requests, which are then not balanced. A call to a service
+            bypasses only a proxy that the environment names.
         uds: The path of a Unix socket to connect to instead of the host.
         local_address: The local IP address to connect from.
         retries: How often the library retries a failed connection to the same address.
@@ -105,6 +107,14 @@ class _AnyTransport:
         self._router = router_of(balancer)
         self._twins: dict[type[_AnyTransport], Any] = {}
 
+        # A client of either library may use this transport.
+        for library_name in _LIBRARIES:
+            if library := sys.modules.get(library_name):
+                annotate_redirects(library)
+
+        proxy = options.get("proxy")
+        self._has_chosen_proxy = is_chosen(getattr(proxy, "url", proxy))
+
         module = self._library.module
         context = _shared_ssl_context(module, options)
         # The context already contains the client certificate.
@@ -135,6 +145,12 @@ class _AnyTransport:
         """
         return proxy_transport(self._library.module, self._plain_client, url) or self._direct
 
+    def _check_redirect(self, request: Any) -> None:
+        """Raise the library's error for an unreachable host if a redirect must not lead here."""
+        source = request.extensions[REDIRECTED_BY]
+        if refusal := refusal_of_redirect(self._router, source, request.url.host):
+            raise self._library.module.ConnectError(refusal, request=request)
+
     def _twin(self, transport_class: Any, request: Any) -> Any:
         """Return a transport with the same settings for the client that made ``request``.
 
@@ -142,7 +158,7 @@ class _AnyTransport:
         any exception as a connection error. A transport therefore also serves the other library,
         and both blocking and async clients.
         """
-        for library_name in ("httpx2", "httpx"):
+        for library_name in _LIBRARIES:
             library = sys.modules.get(library_name)
             request_class = getattr(library, "Request", None)  # None if it is not imported.
             if request_class is not None and isinstance(request, request_class):
@@ -233,9 +249,11 @@ class SyncHttpxTransport(_AnyTransport):
         url = request.url
         scheme = request.url.scheme
         route = self._router.find(url.host, url.port, scheme)
-        if route is None:
+        if route is None or self._has_chosen_proxy:
             return self._for_other_host(url).handle_request(request)
 
+        if REDIRECTED_BY in request.extensions:
+            self._check_redirect(request)
         for pool in self._pools.take_unused():
             pool.close()
         response = SyncHttpxCall(self._state, route, request).run()
@@ -293,9 +311,11 @@ class AsyncHttpxTransport(_AnyTransport):
         url = request.url
         scheme = request.url.scheme
         route = await self._router.find_async(url.host, url.port, scheme)
-        if route is None:
+        if route is None or self._has_chosen_proxy:
             return await self._for_other_host(url).handle_async_request(request)
 
+        if REDIRECTED_BY in request.extensions:
+            self._check_redirect(request)
         for pool in self._pools.take_unused():
             await pool.aclose()
         response = await AsyncHttpxCall(self._state, route, request).run()

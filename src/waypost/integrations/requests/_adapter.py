@@ -9,6 +9,9 @@ from urllib3 import Retry
 from waypost._calls.balancer import Balancer, router_of
 from waypost._calls.instance_pools import InstancePools
 from waypost.integrations.requests._call import InstanceAdapter, send_by_name
+from waypost.integrations.requests._sessions import annotate_requests
+
+annotate_requests(requests.Session)
 
 
 class AdapterOptions(TypedDict, total=False):
@@ -76,7 +79,7 @@ class Adapter(HTTPAdapter):
             timeout: The timeout of the call, in seconds or as a (connect, read) pair.
             verify: Whether to verify the server's certificate, or the path of a CA bundle.
             cert: The client certificate.
-            proxies: The proxies for hosts that are not services.
+            proxies: The proxies. A call to a service bypasses those that the environment names.
 
         Returns:
             The response of the last attempt.
@@ -86,10 +89,9 @@ class Adapter(HTTPAdapter):
                 ``ConnectionError`` if the service has no available instance.
         """
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
-        response = send_by_name(self, self._router, self._pools, request, options)
-        if response is None:
-            return super().send(request, stream, timeout, verify, cert, proxies)
-        return response
+        return send_by_name(
+            self, self._router, self._pools, request, options, proxies, super().send
+        )
 
     def close(self) -> None:
         """Close all connections."""

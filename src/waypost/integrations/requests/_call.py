@@ -1,20 +1,23 @@
 """Sends a request of the requests library to the instances of a service."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
 
 import requests
 from requests.adapters import HTTPAdapter
+from requests.utils import select_proxy
 from urllib3 import exceptions
 
 from waypost._balance.endpoint import TrackedEndpoint
+from waypost._calls.chosen_proxy import is_chosen
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.redirects import as_called, with_scheme
+from waypost._calls.redirects import as_called, refusal_of_redirect, with_scheme
 from waypost._calls.route import Route
 from waypost._calls.router import CallRouter
 from waypost._protocol.calls.destinations import Destination
+from waypost.integrations.requests._sessions import REDIRECTED_BY, SESSION_PROXIES
 from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
 from waypost.integrations.urllib3._connections import InstanceManager
 
@@ -25,22 +28,35 @@ def send_by_name(
     pools: InstancePools[InstanceAdapter],
     request: requests.PreparedRequest,
     options: Mapping[str, Any],
-) -> requests.Response | None:
-    """Send a request with the retries of ``adapter``. Return None if it is not for a service."""
+    proxies: Any,
+    send_as_usual: Callable[..., requests.Response],
+) -> requests.Response:
+    """Send a request with the retries of ``adapter``.
+
+    ``send_as_usual`` gets a request that is not for a service, or that has a chosen proxy.
+    """
     url = urlsplit(request.url or "")
     host = url.hostname or ""
     port = url.port
     route = router.find(host, port, url.scheme)
     if route is None:
-        return None
-
-    for pool in pools.take_unused():
-        pool.manager.disconnect()
+        return send_as_usual(request, proxies=proxies, **options)
 
     outgoing = request
     if "Proxy-Authorization" in outgoing.headers:  # A redirect adds the credentials for a proxy.
         outgoing = outgoing.copy()
         del outgoing.headers["Proxy-Authorization"]
+
+    if proxies and (proxy := _chosen_proxy(request, proxies)):
+        is_overridden = proxy != select_proxy(request.url or "", proxies)
+        for_proxy = outgoing if is_overridden else request
+        return send_as_usual(for_proxy, proxies={url.scheme: proxy}, **options)
+
+    if refusal := refusal_of_redirect(router, getattr(request, REDIRECTED_BY, None), host):
+        raise requests.ConnectionError(refusal, request=request)
+
+    for pool in pools.take_unused():
+        pool.manager.disconnect()
 
     new_call = partial(
         _RequestsCall,
@@ -63,6 +79,20 @@ def send_by_name(
     response.connection = adapter
     response.request = request
     return response
+
+
+def _chosen_proxy(request: requests.PreparedRequest, proxies: Mapping[str, str]) -> str | None:
+    """Return the proxy that requests would select if the environment named none."""
+    url = request.url or ""
+    remaining = dict(proxies)
+    of_session = dict(getattr(request, SESSION_PROXIES, {}))
+
+    while (proxy := select_proxy(url, remaining)) and not is_chosen(proxy):
+        for key in [key for key, value in remaining.items() if value == proxy]:
+            del remaining[key]
+            if key in of_session:
+                remaining[key] = of_session.pop(key)
+    return proxy
 
 
 class InstanceAdapter(HTTPAdapter):

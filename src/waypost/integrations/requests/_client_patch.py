@@ -7,7 +7,7 @@ instance. Those have the attribute ``waypost_is_instance``, so the patch lets th
 
 import sys
 import weakref
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -19,6 +19,7 @@ from waypost.integrations._client_patches import (
     with_method,
 )
 from waypost.integrations._patches import UnsupportedVersionError
+from waypost.integrations.requests._sessions import annotate_requests
 from waypost.integrations.urllib3._client_patch import require_supported
 lazy from waypost._calls.balancer import router_of
 lazy from waypost._calls.instance_pools import InstancePools
@@ -31,6 +32,7 @@ def install(module: Any, registry: Any) -> None:
     except UnsupportedVersionError:
         return  # The patch for urllib3 logs the warning.
     require(module, oldest=(2, 32, 3))
+    annotate_requests(module.Session)
 
     adapter_class = module.adapters.HTTPAdapter
     original_send = adapter_class.send
@@ -43,7 +45,7 @@ def install(module: Any, registry: Any) -> None:
         timeout: Any = None,
         verify: Any = True,
         cert: Any = None,
-        proxies: Any = None,  # noqa: ARG001
+        proxies: Any = None,
     ) -> Any:
         pools = adapter.__dict__.get(POOLS)
         if pools is None:
@@ -54,7 +56,9 @@ def install(module: Any, registry: Any) -> None:
             pools = adapter.__dict__.setdefault(POOLS, new_pools)  # Another thread may be faster.
 
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
-        return send_by_name(adapter, router_of(balancer_for(registry)), pools, request, options)
+        router = router_of(balancer_for(registry))
+        send_as_usual = partial(original_send, adapter)
+        return send_by_name(adapter, router, pools, request, options, proxies, send_as_usual)
 
     @wraps(original_send)
     def send(self: Any, request: Any, *arguments: Any, **options: Any) -> Any:

@@ -11,6 +11,8 @@ from typing import Any
 
 from waypost.integrations._client_patches import POOLS, balancer_for, is_service, require
 from waypost.integrations._patches import UnsupportedVersionError
+lazy from waypost._calls.chosen_proxy import is_chosen
+lazy from waypost._net.host_port import url_host
 lazy from waypost.integrations.urllib3._patched_pool import open_by_name
 
 
@@ -25,6 +27,13 @@ def require_supported(module: Any) -> None:
         )
 
 
+def _proxy_of(pool: Any) -> object:
+    """Return the URL of a pool's HTTP or SOCKS proxy, or None."""
+    if socks := pool.conn_kw.get("_socks_options"):
+        return f"socks://{url_host(socks['proxy_host'].strip('[]'))}:{socks['proxy_port'] or ''}"
+    return pool.proxy
+
+
 def install(module: Any, registry: Any) -> None:
     require_supported(module)
     pool_class = module.HTTPConnectionPool
@@ -37,8 +46,12 @@ def install(module: Any, registry: Any) -> None:
 
     @wraps(original_urlopen)
     def urlopen(self: Any, *arguments: Any, **options: Any) -> Any:
-        # ``self.pool`` is None once the pool is closed. urllib3 then raises its own error.
-        if not is_service(self.host) or hasattr(self, "waypost_is_instance") or self.pool is None:
+        if (
+            not is_service(self.host)
+            or hasattr(self, "waypost_is_instance")
+            or self.pool is None  # The pool is closed, so urllib3 raises its own error.
+            or is_chosen(_proxy_of(self))
+        ):
             return original_urlopen(self, *arguments, **options)
         return open_by_name(self, balancer_for(registry), original_urlopen, arguments, options)
 
@@ -62,8 +75,8 @@ def install(module: Any, registry: Any) -> None:
 
     @wraps(pool_through_proxy)
     def connection_from_host(self: Any, host: str | None, *arguments: Any, **options: Any) -> Any:
-        # Services are called directly, even through a ``ProxyManager``.
-        find = manager_class.connection_from_host if is_service(host) else pool_through_proxy
+        is_direct = is_service(host) and not is_chosen(self.proxy)
+        find = manager_class.connection_from_host if is_direct else pool_through_proxy
         return find(self, host, *arguments, **options)
 
     pool_class.urlopen = urlopen

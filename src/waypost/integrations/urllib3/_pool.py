@@ -5,11 +5,13 @@ from functools import partial
 from typing import Any, Final
 
 import urllib3
-from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry
+from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, exceptions
+from urllib3.connection import HTTPConnection
+from urllib3.util import parse_url
 
 from waypost._balance.endpoint import TrackedEndpoint
 from waypost._calls.instance_pools import InstancePools
-from waypost._calls.redirects import as_called, with_scheme
+from waypost._calls.redirects import as_called, refusal_of_redirect, with_scheme
 from waypost._calls.route import Route
 from waypost._calls.router import CallRouter, host_header
 from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
@@ -48,6 +50,8 @@ class NamedPool(HTTPConnectionPool):
     def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
         defaults = self.defaults
         retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
+        if retries.history:
+            self._check_redirect(retries, url)
         options["headers"] = options.get("headers") or {}
         timeout = options.pop("timeout", defaults.get("timeout"))
 
@@ -59,6 +63,20 @@ class NamedPool(HTTPConnectionPool):
             if location:
                 response.headers["location"] = with_scheme(location, self.host, "https")
         return response
+
+    def _check_redirect(self, retries: Retry, url: str) -> None:
+        """Raise urllib3's error for an unreachable host if a redirect must not lead here."""
+        previous = retries.history[-1]
+        if not previous.redirect_location:
+            return
+        source = parse_url(previous.url or "")
+        if source.host is None:  # Only this pool's own requests lack a host.
+            return
+
+        origin = f"{source.scheme or 'http'}://{source.netloc}"
+        if refusal := refusal_of_redirect(self.router, origin, self.host):
+            reason = exceptions.NewConnectionError(HTTPConnection(self.host), refusal)
+            raise exceptions.MaxRetryError(self, url, reason)
 
 
 class _PoolCall(Urllib3Call[BaseHTTPResponse]):
