@@ -4,7 +4,7 @@ import threading
 from collections.abc import Mapping
 from functools import cache, partial
 from http.cookiejar import CookieJar
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple, TypedDict, cast
 
 lazy import httpx2
 
@@ -59,7 +59,7 @@ class HttpClients:
     """
 
     def __init__(self, router: CallRouter) -> None:
-        self._hooks = {"request": [partial(_prepare_redirect, router)]}
+        self._hooks: dict[str, Any] = {"request": [partial(_prepare_redirect, router)]}
         self._clients: _Clients | None = None
         self._lock = threading.Lock()
         self._secured: dict[tuple[str, bool], tuple[MutualTls, httpx2.Client]] = {}
@@ -119,7 +119,7 @@ class HttpClients:
     def _ensure_clients(self) -> _Clients:
         with self._lock:
             if self._clients is None:
-                annotate_redirects(httpx2)
+                annotate_redirects(cast("Any", httpx2))
                 context = DeferredContext(cache(httpx2.create_ssl_context))
                 make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
                 make_direct = partial(make, trust_env=False, event_hooks=self._hooks)

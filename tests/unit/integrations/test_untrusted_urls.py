@@ -3,8 +3,9 @@
 import asyncio
 import socket
 import sys
+import urllib.error
 import urllib.request
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from importlib import import_module
 from typing import Any
@@ -28,6 +29,7 @@ from tests.unit.integrations.test_patched_clients import (
     patch,
     restore_libraries,  # noqa: F401  # pyright: ignore[reportUnusedImport]
 )
+from waypost.integrations._patches import UnsupportedVersionError
 from waypost.simple import ServiceConsumer, ServiceRegistry
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("waypost_registry")]
@@ -64,7 +66,7 @@ def url_of(server: Replicas) -> str:
 
 
 @asynccontextmanager
-async def opened(name: str, way: str) -> AsyncIterator[Call]:
+async def opened(name: str, way: str) -> AsyncGenerator[Call]:
     if way == "both":
         patch()
     async with client(name) if way == "patch" else caller(name) as call:
@@ -130,6 +132,18 @@ async def test_adapter_refuses_a_redirect_that_it_has_not_seen() -> None:
                 await http.get(url_of(outside), follow_redirects=True)
             assert (await http.get(url_of(outside))).headers["location"] == URL
         assert not service.requests
+
+
+async def test_old_requests_refuses_a_redirect_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "__version__", "2.31.0")
+    import_module("waypost.integrations.urllib3._client_patch").install(urllib3, None)
+    with pytest.raises(UnsupportedVersionError):
+        import_module("waypost.integrations.requests._client_patch").install(requests, None)
+
+    async with orders(URL), replicas(URL, count=1) as outside:
+        assert (await asyncio.to_thread(requests.get, URL)).ok
+        with pytest.raises(requests.ConnectionError, match=REFUSED):
+            await asyncio.to_thread(requests.get, url_of(outside))
 
 
 async def test_consumer_follows_only_the_redirects_of_services() -> None:

@@ -4,13 +4,15 @@ from asyncio import current_task
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+lazy from aiohttp import ClientHandlerType, ClientResponse
+
 lazy from waypost.integrations.aiohttp._internals import call_identity
 
 # The latest such response of each call. The call's history keeps the entry alive.
 _redirects: Final = WeakValueDictionary[object, Any]()
 
 
-async def send_to_other_host(handler: Any, request: Any) -> Any:
+async def send_to_other_host(handler: ClientHandlerType, request: Any) -> ClientResponse:
     """Send a request as usual, and remember its response if that is a redirect."""
     response = await handler(request)
     if 300 <= response.status < 400:

@@ -19,10 +19,11 @@ from waypost.integrations._client_patches import (
     with_method,
 )
 from waypost.integrations._patches import UnsupportedVersionError
-from waypost.integrations.requests._sessions import annotate_requests
+from waypost.integrations.requests._sessions import REDIRECTED_BY, annotate_requests
 from waypost.integrations.urllib3._client_patch import require_supported
 lazy from waypost._calls.balancer import router_of
 lazy from waypost._calls.instance_pools import InstancePools
+lazy from waypost._calls.redirects import refusal_of_redirect
 lazy from waypost.integrations.requests._call import InstanceAdapter, send_by_name
 
 
@@ -31,8 +32,12 @@ def install(module: Any, registry: Any) -> None:
         require_supported(sys.modules["urllib3"])
     except UnsupportedVersionError:
         return  # The patch for urllib3 logs the warning.
-    require(module, oldest=(2, 32, 3))
     annotate_requests(module.Session)
+    try:
+        require(module, oldest=(2, 32, 3))
+    except UnsupportedVersionError:
+        _check_redirects_only(module, registry)
+        raise
 
     adapter_class = module.adapters.HTTPAdapter
     original_send = adapter_class.send
@@ -79,3 +84,19 @@ def install(module: Any, registry: Any) -> None:
 
     adapter_class.send = send
     adapter_class.close = close
+
+
+def _check_redirects_only(module: Any, registry: Any) -> None:
+    """Guard an old version, which reaches services through the patch of urllib3."""
+    original_send = module.adapters.HTTPAdapter.send
+
+    @wraps(original_send)
+    def send(self: Any, request: Any, *arguments: Any, **options: Any) -> Any:
+        source = getattr(request, REDIRECTED_BY, None)
+        if source and is_service(host := urlsplit(str(request.url)).hostname or ""):
+            router = router_of(balancer_for(registry))
+            if refusal := refusal_of_redirect(router, source, host):
+                raise module.ConnectionError(refusal, request=request)
+        return original_send(self, request, *arguments, **options)
+
+    module.adapters.HTTPAdapter.send = send

@@ -50,8 +50,8 @@ class NamedPool(HTTPConnectionPool):
     def urlopen(self, method: str, url: str, **options: Any) -> BaseHTTPResponse:  # type: ignore[override]
         defaults = self.defaults
         retries = Retry.from_int(options.pop("retries", None), default=defaults.get("retries"))
-        if retries.history:
-            self._check_redirect(retries, url)
+        if retries.history and retries.history[-1].redirect_location:
+            self._check_redirect(retries.history[-1].url, url)
         options["headers"] = options.get("headers") or {}
         timeout = options.pop("timeout", defaults.get("timeout"))
 
@@ -64,12 +64,9 @@ class NamedPool(HTTPConnectionPool):
                 response.headers["location"] = with_scheme(location, self.host, "https")
         return response
 
-    def _check_redirect(self, retries: Retry, url: str) -> None:
+    def _check_redirect(self, previous_url: str | None, url: str) -> None:
         """Raise urllib3's error for an unreachable host if a redirect must not lead here."""
-        previous = retries.history[-1]
-        if not previous.redirect_location:
-            return
-        source = parse_url(previous.url or "")
+        source = parse_url(previous_url or "")
         if source.host is None:  # Only this pool's own requests lack a host.
             return
 
