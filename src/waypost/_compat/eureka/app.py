@@ -7,14 +7,13 @@ and the response is XML unless the client accepts JSON.
 
 A client's ``lastDirtyTimestamp`` ("dirty" below) is the time at which its instance last changed.
 
-``PUT …/status`` sets an override, and ``DELETE …/status`` removes it. An override is stored in one
-of two ways:
+``PUT …/status`` sets an override, and ``DELETE …/status`` removes it. An override is stored with
+the instance's health, so that it ends with the registration, as in Eureka. It has one of two forms:
 
-- If an operator sets OUT_OF_SERVICE or DOWN, the instance enters maintenance. The catalog retains
-  maintenance by itself, even when the instance restarts. It ends when the override is removed, or
-  is set to a status that does not disable the instance.
-- Any other override is stored with the instance's health (see ``statuses``). A registration
-  replaces the health, so it must copy the override with ``override_to_keep``.
+- An operator's OUT_OF_SERVICE or DOWN is a drain with the cause of maintenance, which the other
+  APIs can end too. Registering again does not end a drain.
+- Any other override has a cause of its own (see ``statuses``). A registration replaces the health,
+  so it must copy the override with ``override_to_keep``.
 
 Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
@@ -40,7 +39,7 @@ from waypost._compat.eureka.names import id_of, service_of
 from waypost._compat.eureka.statuses import health_of, health_with_override, override_of
 from waypost._protocol.native.commands import Deregister, OperatorValues, SetHealth
 from waypost._protocol.native.wire import Resolve
-from waypost._protocol.overrides import is_maintenance
+from waypost._protocol.overrides import is_maintenance, maintenance_why
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
 from waypost._server.api.http_server.request import Request
@@ -72,29 +71,20 @@ _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "addres
 
 
 async def set_override(
-    features: Features,
-    reads: ReadView,
-    key: InstanceKey,
-    status: Status,
-    *,
-    client_address: str,
-    has_dirty_timestamp: bool,
+    features: Features, reads: ReadView, key: InstanceKey, status: Status, *, is_from_library: bool
 ) -> None:
-    """Override an instance's status. An operator who disables the instance starts maintenance."""
+    """Override an instance's status, until the override is removed or the registration ends."""
     require(SetHealth(*key, "passing"))  # This only checks the permission.
     await reads.make_fresh(LINEARIZABLE_READ)
-    record = reads.catalog.find(*key)
-
-    # Guess whether the instance is changing its own status. Eureka's client libraries add their
-    # ``lastDirtyTimestamp`` when they do that.
-    is_from_own_host = record is not None and record.instance.host == client_address
-    looks_like_provider = has_dirty_timestamp or is_from_own_host
 
     maintenance = features.overrides
     disables = status in ("OUT_OF_SERVICE", "DOWN")
-    if disables and maintenance.is_from_operator(key, looks_like_provider=looks_like_provider):
-        await maintenance.begin_maintenance(
-            key, f"Eureka status {status}", is_down=status == "DOWN"
+    if disables and maintenance.is_from_operator(key, looks_like_provider=is_from_library):
+        await features.registry.set_health(
+            *key,
+            "draining",
+            maintenance_why(f"Eureka status {status}"),
+            cause="maintenance_down" if status == "DOWN" else "maintenance",
         )
         return
 
@@ -126,7 +116,7 @@ async def remove_override(
 def override_to_keep(existing: Record | None, info: InstanceInfo) -> Status:
     """Return the override for a registration: the current one, or else the one in the request."""
     requested = info.overridden
-    # Maintenance is not copied, because the catalog applies it itself, and a copy in the
+    # Maintenance is not copied, because the catalog retains it itself, and a copy in the
     # registration would remain after the maintenance has ended.
     if existing is None or is_maintenance(existing.cause):
         return requested
@@ -359,14 +349,10 @@ class EurekaApi(HttpApi[Route[Handler]]):
     async def _set_override(self, request: Request, app: str, instance: str) -> Response:
         key = _service_of(request, app), id_of(instance)
         query = _query(request)
-        await set_override(
-            self.features,
-            self.reads,
-            key,
-            read_status(query.get("value", ""), "value"),
-            client_address=request.client.address,
-            has_dirty_timestamp="lastDirtyTimestamp" in query,
-        )
+        status = read_status(query.get("value", ""), "value")
+        # A client library adds its timestamp when it changes the status of its own instance.
+        is_from_library = "lastDirtyTimestamp" in query
+        await set_override(self.features, self.reads, key, status, is_from_library=is_from_library)
         return BufferedResponse.of()
 
     async def _remove_override(self, request: Request, app: str, instance: str) -> Response:

@@ -29,6 +29,7 @@ from waypost._protocol.overrides import (
     HostDrain,
     InstanceOverride,
     OverrideList,
+    is_maintenance,
 )
 from waypost._server.catalog.access.grants import may_operate, may_request
 from waypost._server.catalog.access.permissions import may
@@ -119,12 +120,9 @@ class OverrideOperations:
         await self.change(*key, OperatorValues(enabled=False, why=reason, is_lasting=True))
         return await self._registry.confirm_drain(*key, deadline_ms)
 
-    async def begin_maintenance(
-        self, key: InstanceKey, reason: str, *, is_down: bool = False
-    ) -> None:
+    async def begin_maintenance(self, key: InstanceKey, reason: str) -> None:
         """Drain an instance as an operator, without a wait. A long reason is truncated."""
-        values = OperatorValues(enabled=False, why=reason[:REASON_CHARS_MAX], is_down=is_down)
-        await self.change(*key, values)
+        await self.change(*key, OperatorValues(enabled=False, why=reason[:REASON_CHARS_MAX]))
 
     async def end_maintenance(self, key: InstanceKey) -> None:
         """End an instance's maintenance, if it has one.
@@ -134,7 +132,12 @@ class OverrideOperations:
         """
         await self._node.barrier()
         service, _ = key
-        is_disabled = self._node.catalog.overrides.values_of(key).enabled is False
+        catalog = self._node.catalog
+        record = catalog.find(*key)
+        if record is None:
+            is_disabled = catalog.overrides.values_of(key).enabled is False
+        else:  # Maintenance from the Eureka API is only in the record.
+            is_disabled = is_maintenance(record.cause)
         if is_disabled and _may_operate(service):
             await self.change(*key, NO_VALUES, ("enabled",))
 

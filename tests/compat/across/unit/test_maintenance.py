@@ -3,8 +3,9 @@
 import pytest
 
 from tests.support.nodes import LocalServer
+from tests.support.secured import bearer
 from tests.unit.server.api.test_maintenance import REST, health, restart, send
-from tests.unit.server.api.tokens import act_as, enforce
+from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._protocol.access.identities import Grants
 
 pytestmark = pytest.mark.needs("consul", "eureka")
@@ -32,13 +33,13 @@ GRANTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("begin", BEGIN)
-async def test_maintenance_outlives_restart_and_ends_in_any_api(
-    server: LocalServer, begin: str
-) -> None:
+async def test_maintenance_ends_in_any_api(server: LocalServer, begin: str) -> None:
     await restart(server)
     for end in END.values():
         await send(server, BEGIN[begin])
-        assert await restart(server) == "draining"
+        if not begin.startswith("eureka"):
+            assert await restart(server) == "draining"
+        assert health(server) == "draining"
         await server.request("/v1/agent/health/service/id/o-1?node=machine", 503)
         shown = (await server.request(EUREKA, headers={"accept": "application/json"})).json()
         status = "DOWN" if begin == "eureka-down" else "OUT_OF_SERVICE"
@@ -61,7 +62,6 @@ async def test_consul_shows_the_reason_and_keeps_the_providers_health(server: Lo
     ("line", "host"),
     [
         (f"{BEGIN['eureka']}&lastDirtyTimestamp=1", "127.1.0.1"),
-        (BEGIN["eureka"], "127.0.0.1"),
         (BEGIN["consul"], "127.0.0.1"),
         ("PUT /v1/agent/service/maintenance/o-1?enable=true", "127.1.0.1"),
         (f"POST {REST}/drain", "127.1.0.1"),
@@ -91,12 +91,56 @@ async def test_token_identifies_the_sender(
 ) -> None:
     await enforce(server, GRANTS)
     act_as(server, registrant)
-    for api in ("consul", "eureka"):
-        await restart(server, host)
-        await send(server, BEGIN[api], sender)
-        assert health(server) != "passing"
-        assert await restart(server, host) == after_restart
-        await send(server, END[api], "provider")
-        assert health(server) == after_restart
-        await send(server, END[api], "ops")
-        assert health(server) == "passing"
+    await restart(server, host)
+    await send(server, BEGIN["consul"], sender)
+    assert health(server) != "passing"
+    assert await restart(server, host) == after_restart
+    await send(server, END["consul"], "provider")
+    assert health(server) == after_restart
+    await send(server, END["consul"], "ops")
+    assert health(server) == "passing"
+
+
+async def register_with_eureka(server: LocalServer) -> str:
+    instance = {"instanceId": "o-1", "app": "ORDERS", "hostName": "a", "ipAddr": "127.1.0.1"}
+    await server.request(
+        "/eureka/apps/ORDERS",
+        204,
+        method="POST",
+        json={"instance": instance | {"status": "UP", "dataCenterInfo": {"name": "MyOwn"}}},
+        headers=bearer(token_for("provider")),
+    )
+    return health(server)
+
+
+@pytest.mark.parametrize("sender", GRANTS)
+@pytest.mark.parametrize("begin", ["eureka", "eureka-down"])
+async def test_deregistration_ends_a_eureka_override(
+    server: LocalServer, begin: str, sender: str
+) -> None:
+    await enforce(server, GRANTS)
+    await register_with_eureka(server)
+
+    await send(server, BEGIN[begin], sender)
+    assert await register_with_eureka(server) != "passing"
+    await send(server, f"DELETE {EUREKA}", "provider")
+    assert await register_with_eureka(server) == "passing"
+
+    await send(server, BEGIN[begin], sender)
+    assert await restart(server) == "passing"  # The removal may come from any API.
+
+
+@pytest.mark.parametrize("order", [("rest", "eureka"), ("eureka", "rest"), ("consul", "eureka")])
+async def test_eureka_deregistration_keeps_the_drain_of_another_api(
+    server: LocalServer, order: tuple[str, str]
+) -> None:
+    await enforce(server, GRANTS)
+    act_as(server, "provider")
+    await restart(server)
+    for api in order:
+        await send(server, BEGIN[api], "ops")
+
+    await send(server, END["eureka-up"], "provider")
+    await send(server, f"DELETE {EUREKA}", "provider")
+
+    assert await register_with_eureka(server) == "draining"

@@ -136,13 +136,13 @@ def test_status_override_lasts_until_it_is_removed(
 
 
 @pytest.mark.prove
-def test_only_an_operators_status_override_outlives_a_restart(
+def test_no_status_override_outlives_a_restart(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     urls = servers(cluster)
-    for run, status in enumerate(("UP", "UP", "OUT_OF_SERVICE")):
+    for run in range(3):
         with python_client(tmp_path / f"client-{run}", urls, "shop", "s-1", "9000") as client:
-            expect_instances(client, "shop", {"s-1": status})
+            expect_instances(client, "shop", {"s-1": "UP"})
             if run == 0:
                 client.command("status OUT_OF_SERVICE")
             else:
