@@ -46,10 +46,10 @@ from waypost.errors import (
     with_cause,
 )
 
-UNDER_WAY_MAX: Final = 1024
-"""The maximum number of requests in flight.
+UNDER_WAY_MAX: Final = wire.TASKS_MAX - 4
+"""The maximum number of requests in flight. Further ones wait, because the node would refuse them.
 
-The node allows the same number of concurrent writes per connection.
+The rest of the node's limit is for the few requests without flow control, such as a login.
 """
 ID_MAX: Final = 2**32 - 1
 """The largest frame id that fits the 32-bit field of the frame header."""

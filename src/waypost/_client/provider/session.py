@@ -63,6 +63,7 @@ ATTEMPTS_PER_LEASE: Final = 3
 After the registry restarts, a client has only one TTL to reconnect before its session expires.
 Several attempts must fit into that time, in case one fails.
 """
+_WAITING_DRAINS_MAX: Final = wire.TASKS_MAX // 2  # Other requests must not queue behind drains.
 
 
 class ClientSession:
@@ -104,6 +105,7 @@ class ClientSession:
         self._loop = asyncio.get_running_loop()
         self._verifications: set[asyncio.Task[None]] = set()
         self._verify_paused_until = 0.0
+        self._waiting_drains = asyncio.Semaphore(_WAITING_DRAINS_MAX)
 
     # Operations on instances
 
@@ -224,11 +226,28 @@ class ClientSession:
             is_stopping=is_stopping,
             why=why,
         )
-        body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
-        drained = provider_wire.decode_drained(body)
+        ends_s = self._loop.time() + deadline_s
+
+        # A silent consumer makes the earlier drains wait until their deadline. Stop the calls to
+        # this instance now, and queue only the wait for the confirmations.
+        must_queue = self._waiting_drains.locked()
+        if must_queue:
+            await self._send_drain(replace(request, deadline_ms=0))
+
+        async with self._waiting_drains:
+            if must_queue:
+                left_s = max(0.0, ends_s - self._loop.time())
+                request = replace(request, deadline_ms=round(left_s * 1000))
+            drained = await self._send_drain(request)
+
         self.channel.saw(drained.revision)
         await self.wait_for_views(service)
         return drained
+
+    async def _send_drain(self, request: provider_wire.Drain) -> provider_wire.Drained:
+        deadline_s = request.deadline_ms / 1000
+        body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
+        return provider_wire.decode_drained(body)
 
     def leave(self, desired: DesiredInstance) -> None:
         self.desired_state.leave(desired)

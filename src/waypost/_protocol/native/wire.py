@@ -233,6 +233,11 @@ Larger snapshots are split into several frames, so that each frame can be decode
 """
 CHECKS_PER_RESPONSE_MAX: Final = 1_000
 """The maximum number of health checks in one response. The limit keeps the response small."""
+TASKS_MAX: Final = 256
+"""The maximum number of long-running requests in progress per connection.
+
+Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
+"""
 WATCHES_PER_CONNECTION_MAX: Final = 10_000
 """The maximum number of watches per connection.
 

@@ -8,6 +8,7 @@ import msgspec
 
 from waypost._protocol.field_limits import validate_fields
 from waypost._protocol.native import wire
+from waypost._protocol.native.wire import TASKS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.features.access.service_certificates import name_and_stamp
 from waypost._server.features.container import Features
@@ -21,11 +22,6 @@ from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost.errors import Overloaded, Unavailable, WaypostError
 from waypost.model._limits import STRING_CHARS_MAX
 
-TASKS_MAX: Final = 256
-"""The maximum number of long-running requests in progress per connection.
-
-Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
-"""
 _URGENT_TASKS_MAX: Final = 4
 """The number of running tasks below which an urgent request's memory is not counted.
 
