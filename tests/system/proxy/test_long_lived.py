@@ -15,6 +15,7 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._calls.route import Route
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.health_checks import Check
 from waypost._protocol.native.commands import Apply, ReportCheck
@@ -37,9 +38,11 @@ class Connection:
 
     def __init__(self, server: LocalServer, sweeps: list[LocalPort]) -> None:
         self._server, self._sweeps = server, sweeps
+        self.is_waiting = False
 
     @asynccontextmanager
-    async def open(self, kind: str) -> AsyncIterator[None]:
+    async def open(self, kind: str, *, is_early: bool = False) -> AsyncIterator[None]:
+        """Open the connection. An early one arrives before the service has any instance."""
         upstream, first, response = _OPENINGS[kind]
 
         async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -51,13 +54,19 @@ class Connection:
         self.balancer = waypost.Balancer(str(self._server.native_address))
         async with await asyncio.start_server(serve, "127.0.0.1") as a, replicas(count=1) as b:
             self.other_port = b.ports[0]
-            await self.register("a", a.sockets[0].getsockname()[1])
+            port = a.sockets[0].getsockname()[1]
+            if not is_early:
+                await self.register("a", port)
             async with proxy_url(self.balancer, upstream) as url:
                 self._reader, self.writer = await asyncio.open_connection(
                     "127.0.0.1", urlsplit(url).port
                 )
                 self.writer.write(first)
-                await self._reader.read(1000)
+                if is_early:
+                    await wait_until(lambda: self.is_waiting, "the call waits for the registry")
+                    await self.wait_for_sweep()
+                    await self.register("a", port)
+                assert await self._reader.read(1000)
                 await self.register("b", self.other_port)
                 try:
                     yield
@@ -113,6 +122,24 @@ async def test_setting_keeps_the_connections(server: LocalServer, connection: Co
         await server.features.configuration.handle(request)
         await connection.register("a", connection.other_port)
         assert await connection.is_open()
+
+
+async def test_setting_holds_for_a_connection_that_awaited_the_first_instance(
+    server: LocalServer, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def catch_up_slowly(route: Route, _: object) -> None:
+        connection.is_waiting = True
+        await wait_until(lambda: route.service.records, "the instance reaches the proxy")
+
+    monkeypatch.setattr(Route, "pause", catch_up_slowly)
+    declared = DeclaredService(calls=CallSettings(keep_connections=True))
+    request = ConfigurationRequest("apply", Apply("test", {"db": declared}))
+    await server.features.configuration.handle(request)
+
+    async with connection.open("tcp", is_early=True):
+        await connection.register("a", connection.other_port)
+        assert await connection.is_open()
+        assert connection.port.connections.is_patient
 
 
 @pytest.mark.parametrize(

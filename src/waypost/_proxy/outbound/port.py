@@ -82,6 +82,8 @@ class LocalPort:
         """The tunnels and the responses that may still be open."""
         self._log_limit = LogLimit(1, LOG_EVERY_S)
         self._resetter = Resetter(self._log_limit)
+        # A router caches only a route that has instances, but a call may wait for the first one.
+        self._latest_route: Route | None = None
 
     def known_route(self) -> Route | None:
         """Return the route if it is ready for use, or None if the caller must await ``route``."""
@@ -95,6 +97,7 @@ class LocalPort:
         except WaypostError as error:
             raise ProxyError("destination_unavailable", str(error)) from None
         assert route is not None, "A host under .waypost is always a service."
+        self._latest_route = route
         self._set_counted_unit(route)
         return route
 
@@ -138,8 +141,7 @@ class LocalPort:
             for pool in pools.take_unused():
                 pool.close()
 
-        host = self.upstream.host
-        route = self.router.routes.get(host) or self.tcp_router.routes.get(host)
+        route = self.router.routes.get(self.upstream.host) or self._latest_route
         if route is not None:
             self.connections.is_patient = bool(route.service.live_view.calls.keep_connections)
             if self.dialer.spares:
