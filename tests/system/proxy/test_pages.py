@@ -251,10 +251,12 @@ async def test_page_of_the_only_version_expires_the_cookie(site: Site) -> None:
     await site.get("/", "iframe")
     assert len(site.browser.cookies) == 2
 
-    page = await site.get("/", "document", **{"if-none-match": '"1"'})
+    site.given_headers = [HTML, (b"etag", b'"1"')]
+    etag = (await site.get("/given/200", "iframe")).headers["etag"]
+    page = await site.get("/", "document", **{"if-none-match": etag})
     assert list(site.browser.cookies) == ["session"]
     assert page.headers["cache-control"] == "max-age=600"
-    assert b"if-none-match" in site.received[-1][1]
+    assert site.received[-1][1][b"if-none-match"] == b'"1"'
 
 
 async def test_substitute_for_a_file_of_a_former_version_is_not_cached(site: Site) -> None:

@@ -27,8 +27,10 @@ from waypost._proxy.outbound.hosts import HostRewriter
 from waypost._proxy.outbound.pages import (
     COOKIE_PREFIX,
     PageRequest,
+    Validators,
     after_page_response,
     page_request_of,
+    validators_of,
 )
 from waypost._proxy.outbound.pools import ClientConnection, Pool
 from waypost._proxy.outbound.port import LocalPort
@@ -62,6 +64,7 @@ class HttpCall(ProxyCall[Attempt]):
 
     # Each of these keeps its default unless the call meets that special case.
     _page: PageRequest | None = None
+    _validators: Validators | None = None
     _host_rewriter: HostRewriter | None = None
     _was_refused = False
     """Whether an instance has refused an HTTP/2 stream of this call, which was then not counted."""
@@ -112,6 +115,8 @@ class HttpCall(ProxyCall[Attempt]):
             self._page = page_request_of(
                 self.request, service, self.port.own_pages, has_key=self.key is not None
             )
+        if (validators := validators_of(self.request, service.name)) is not None:
+            self._validators = validators
 
         if self._page is None or self._page.version is None:
             step = self.first()
@@ -151,6 +156,8 @@ class HttpCall(ProxyCall[Attempt]):
     def _begin_attempt(self, endpoint: TrackedEndpoint) -> None:
         if self._page is not None:  # Tell ``begin`` which page load the attempt counts for.
             self.page_part = self._page.part_for(endpoint.instance.version)
+        if self._validators is not None:
+            self._validators.prepare_request(endpoint.instance.version)
         self.started = self.begin(endpoint)
         self.pool = self._pools.of(
             self.route.service,
@@ -247,6 +254,8 @@ class HttpCall(ProxyCall[Attempt]):
         if attempt.response is None:
             step = self._after_no_response(started, attempt)
         else:
+            if self._validators is not None:
+                self._validators.mark(attempt.response, started.instance.version)
             if self._page is None:
                 step = self.after_response(started, attempt)
             else:

@@ -14,6 +14,7 @@
 7. All tabs share the cookie, so a request may follow it to a version that lacks its page's URLs.
    That is no fault of the version. Another version is asked if that runs nothing twice. Otherwise,
    later requests of that kind go to a version that has accepted one.
+8. At any time, a version may confirm only its own copies in a browser's cache (``Validators``).
 
 The ``Purpose`` of a request decides how it is treated:
 
@@ -104,6 +105,8 @@ _FILE_TYPES: Final = (
 _VAGUE_TYPES: Final = "", "application/octet-stream", "binary/octet-stream"
 """The types of a file that its server does not recognize. A 304 has no type either."""
 _FILE_STATUSES: Final = 200, 206, 304
+_CONDITIONS: Final = b"if-modified-since", b"if-none-match"
+_DATE_MARK: Final = b"@"  # Follows the version's mark in an ETag that stands for a date.
 _PAGE_HEADER: Final = PAGE_HEADER.encode()
 """The header with which the proxy marks a page's other requests."""
 
@@ -319,15 +322,10 @@ class PageRequest:
             self._prepare(request)
 
     def _prepare(self, request: Request) -> None:
-        """Remove the headers for cache validation, and mark a request that is a part of a page."""
-        # The browser's cached copy may be from another version, so the instance must not confirm it
-        # with a 304. A date cannot tell versions apart. The ETag is trusted for code, but that of a
-        # page often matches, because servers derive it from the size and the time, which are often
-        # equal in two builds. An outdated image does not break a page, so it keeps both headers.
+        """Remove a page's headers for cache validation, and mark a request that is part of one."""
+        # After a 304, the proxy would not know that the response is a page, which needs the cookie.
         if self._purpose in _NAVIGATIONS and request.method == b"GET":
-            request.remove((b"if-modified-since", b"if-none-match"))
-        elif self._purpose == "code":
-            request.remove((b"if-modified-since",))
+            request.remove(_CONDITIONS)
 
         if self._load is not None or self._purpose in _FILES:
             request.set(_PAGE_HEADER, b"1")
@@ -430,6 +428,73 @@ class PageRequest:
         else:
             load_id = _new_load_id()
         return cookie_value(version, load_id)
+
+
+def validators_of(request: Request, service: str) -> Validators | None:
+    """Return the validators of a browser's request for a page or for code, or else None."""
+    purpose = _purpose_of(request)
+    # An outdated image breaks no page, and the callers of an API send its ETags in ``If-Match``.
+    if purpose in ("image", "other") or request.method != b"GET":
+        return None
+    return Validators(request, service, is_code=purpose == "code")
+
+
+class Validators:
+    """Keeps a version from confirming, with a 304, a copy that another version has served.
+
+    After a rollback, the file is older than the browser's copy. Even the ETags of two builds can be
+    equal, because servers derive them from the size and the time. The proxy therefore writes the
+    version into the ETag, which the browser sends back. An instance without a version has no mark.
+
+        "waypost-SERVICE_TAG.VERSION_TAG.ETAG"       if the server has sent "ETAG"
+        W/"waypost-SERVICE_TAG.VERSION_TAG.@HASH"    if it has sent only Last-Modified
+    """
+
+    def __init__(self, request: Request, service: str, *, is_code: bool) -> None:
+        self._request = request
+        self._is_code = is_code
+        self._prefix = _cookie_names(service)[0] + b"."
+        self._etags = request.by_name.get(b"if-none-match", b"")
+        self._date = request.by_name.get(b"if-modified-since", b"")
+
+    def _mark_of(self, version: str) -> bytes:
+        return self._prefix + _tag(version) + b"."
+
+    def prepare_request(self, version: str) -> None:
+        """Give the request only the conditions that a version has issued, in their first form."""
+        if not (self._etags or self._date):
+            return
+
+        if version:
+            mark = self._mark_of(version)
+            marked = [etag.strip() for etag in self._etags.split(b",") if mark in etag]
+            is_own_copy = bool(marked)
+            from_server = [etag for etag in marked if mark + _DATE_MARK not in etag]
+            etags = b", ".join(from_server).replace(mark, b"")
+        else:
+            is_own_copy = self._prefix not in self._etags
+            etags = self._etags
+
+        self._request.remove(_CONDITIONS)
+        if is_own_copy and etags:
+            self._request.set(b"If-None-Match", etags)
+        if is_own_copy and self._date:
+            self._request.set(b"If-Modified-Since", self._date)
+
+    def mark(self, response: Response, version: str) -> None:
+        """Write the version into the ETag. A download keeps its own, with which it can resume."""
+        is_page_or_code = response.status == 200 and (self._is_code or _is_html(response))
+        if not version or not (is_page_or_code or response.status == 304):
+            return
+
+        mark = self._mark_of(version)
+        etag = response.by_name.get(b"etag")
+        date = response.by_name.get(b"last-modified")
+        if etag:
+            start = etag.find(b'"') + 1  # This is 0 if the server omits the quotes.
+            response.set(b"ETag", etag[:start] + mark + etag[start:])
+        elif date and is_page_or_code:
+            response.set(b"ETag", b'W/"%s%s%08x"' % (mark, _DATE_MARK, crc32(date)))
 
 
 def _is_unknown_action(response: Response) -> bool:
