@@ -129,6 +129,23 @@ def test_add_keeps_the_other_grants_the_namespace_and_the_expiry(cli: Cli, admin
     assert job["ends_in_ms"] > 0
 
 
+@pytest.mark.parametrize("name", ["dns", "local", "anyone"])
+def test_add_stores_no_implied_grant(cli: Cli, admin: str, name: str) -> None:
+    def resolved() -> list[str]:
+        identities = cli.run("list", "identities", server=admin).json["identities"]
+        return next(each["grants"]["resolve"] for each in identities if each["name"] == name)
+
+    assert cli.run("secure", "--enforce", server=admin).code == 0
+    add = "allow", name, "--add", "--resolve", "web"
+
+    refused = cli.run(*add, server=admin)
+    assert (refused.code, "omit --add" in refused.err.lower()) == (4, True)
+
+    assert cli.run("allow", name, "--resolve", "api", server=admin).code == 0
+    assert cli.run(*add, server=admin).code == 0
+    assert resolved() == ["api", "web"]
+
+
 def test_replace_drops_a_namespace_only_on_request(cli: Cli, admin: str) -> None:
     def grants() -> tuple[str, list[str]]:
         (_, ci) = cli.run("list", "identities", server=admin).json["identities"]

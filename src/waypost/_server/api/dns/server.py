@@ -121,15 +121,16 @@ class RefusedQueries:
         if not refusals:
             return []
 
-        command = f"waypost allow {DNS}"
-        if hidden := [name for name in refusals if self._view.hides(name, scope)]:
-            command += " --add" + "".join(f" --resolve {command_argument(name)}" for name in hidden)
-        exposed = "these services" if DNS in catalog.identities.by_name else "your services"
+        exists = DNS in catalog.identities.by_name
+        command = f"waypost allow {DNS} --add" if exists else f"waypost allow {DNS}"
+        command += "".join(f" --resolve {command_argument(name)}" for name in refusals)
         queries = ", ".join(f"{name} from {each.address}" for name, each in refusals.items())
         message = (
             f"This node has refused DNS queries for {queries}. If everyone who can reach its DNS "
-            f"port may look up {exposed}, allow that with '{command}'."
+            f"port may look up these services, allow that with '{command}'."
         )
+        if not exists:
+            message += " Also name the services that the machines of nodes and agents look up."
         return [NodeProblem("DnsRefused", "warning", message, command=command, scope="clients")]
 
 
@@ -197,8 +198,8 @@ class DnsServer:
         name = next(filter(self._registry.node.catalog.service, services), None)
         if name and self._refusals.admit(DNS, time.monotonic(), name):
             log.info(
-                "Refused a DNS query for %r. If every DNS client may know this service, run "
-                "'waypost allow dns --add --resolve NAME'.",
+                "Refused a DNS query for %r. If every DNS client may know this service, give "
+                "the identity 'dns' the grant '--resolve NAME' with 'waypost allow'.",
                 name,
             )
 

@@ -388,6 +388,16 @@ class IdentityOperations:
     async def _allow(self, request: AccessRequest) -> _Result:
         """Create an identity or change its grants, and warn if files would undo the change."""
         command = self._command_of(request)
+        name = request.name
+        # An addition stores the listed grants. Storing the implied ones of "dns" would extend them
+        # from the nodes' own machines to all others.
+        is_addition = request.previous is not None
+        if is_addition and name not in self._node.catalog.identities.by_name:
+            raise Rejected(
+                f"The identity {name!r} has not been created, so there is nothing to add to. Omit "
+                "--add, and list all of its permissions."
+            )
+
         await self.in_use.require_harmless(command, anyway=request.anyway)
         outcome = await self._commit(command)
 

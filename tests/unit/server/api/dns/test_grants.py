@@ -62,7 +62,8 @@ async def test_other_machines_get_answers_only_after_allow_dns() -> None:
         assert advice(dns) == []
 
         assert await remote_code(dns, "orders.service.consul") == "REFUSED"
-        assert (advice(dns), advice(dns, with_private=False)) == (["waypost allow dns"], [])
+        assert advice(dns) == ["waypost allow dns --resolve /orders"]
+        assert advice(dns, with_private=False) == []
 
         await handle(AccessRequest("allow", DNS, Grants(resolve=("*",))))
         assert advice(dns) == []
@@ -81,7 +82,7 @@ async def test_refusals_share_one_problem_that_ends(monkeypatch: pytest.MonkeyPa
             await code(dns, f"{name}.service.staging.ns.consul")
 
         grants = " ".join(f"--resolve staging/{name}" for name in "cdefg")
-        assert advice(dns) == [f"waypost allow dns --add {grants}"]
+        assert advice(dns) == [f"waypost allow dns {grants}"]
         monkeypatch.setattr(server, "REPORTED_NS", 0)
         assert advice(dns) == []
 
