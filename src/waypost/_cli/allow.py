@@ -27,7 +27,7 @@ from waypost._cli.options import (
     with_options,
 )
 from waypost._cli.output import echo
-from waypost._cli.secret_output import deliver, output_option
+from waypost._cli.secret_output import deliver, make_private, output_option
 from waypost._client.admin import request_access
 from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._os.terminal import warn
@@ -303,6 +303,9 @@ def rotate(
     you pass '--old 0s'. That option also invalidates the tokens of other identities that NAME has
     obtained with its --deploy grant.
     """
+    if file is None:
+        make_private(sys.stdout)
+
     token = _token_from(token_file)
     request = AccessRequest(
         "rotate", name, sha256=sha256_of(token), ms=round(old * 1000), anyway=anyway
@@ -398,15 +401,21 @@ async def _allow(
                 f"rotate {request.name} --output {delivery.file}' for a new one."
             )
 
+    # A user who supplied the token has it already, so output it only on request.
+    is_requested = delivery.file is not None or delivery.is_token_only
+    has_output = origin is _TokenOrigin.GENERATED or (
+        origin is _TokenOrigin.SUPPLIED and is_requested
+    )
+    if has_output and delivery.file is None:
+        make_private(sys.stdout)
+
     state = await request_access(server, request)
     if state.warning:
         warn(state.warning)
     if existing and state.identities and _has_lost_expiry(existing[0], state.identities[0]):
         warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
 
-    # A user who supplied the token has it already, so output it only on request.
-    is_requested = delivery.file is not None or delivery.is_token_only
-    if origin is _TokenOrigin.GENERATED or (origin is _TokenOrigin.SUPPLIED and is_requested):
+    if has_output:
         _deliver_token(request.name, token, server, state, delivery)
         if delivery.file and output.is_for_people():
             echo(f"Identity {request.name} may {grants_text(request.grants)}.")

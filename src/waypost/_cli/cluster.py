@@ -25,7 +25,7 @@ from waypost._cli.options import (
 )
 from waypost._cli.output import echo
 from waypost._cli.recover import recover
-from waypost._cli.secret_output import deliver, output_option
+from waypost._cli.secret_output import deliver, make_private, output_option
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._client.settings.extras import require_server
 from waypost._os.terminal import warn
@@ -137,6 +137,8 @@ def invite(name: str, file: Path | None, server: str) -> int | None:
     """
     if name:
         validate_member_name(name)
+    if file is None:
+        make_private(sys.stdout)
 
     async def send_request() -> None:
         invite = generate_invite()

@@ -7,7 +7,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, TextIO
 
 import click
 import msgspec
@@ -16,6 +16,8 @@ from waypost._cli.options import is_json_chosen
 from waypost._cli.output import echo
 from waypost._os.terminal import warn
 lazy from waypost._server.pki.private_files import replace_private
+
+_SHARED: Final = stat.S_IRWXG | stat.S_IRWXO
 
 
 def output_option[F: Callable[..., Any]](command: F) -> F:
@@ -60,13 +62,32 @@ def deliver(line: str, file: Path | None, as_json: object = None) -> None:
         replace_private(file, f"{line}\n".encode())
         return
 
+    make_private(sys.stdout)
     echo(line)
-    with contextlib.suppress(OSError):  # A replacement of stdout may have no descriptor.
-        if _is_exposed(os.fstat(sys.stdout.fileno())):
-            warn(
-                "The output contains a secret, and its file is readable by all users. Run 'chmod "
-                "600' on the file, and use --output FILE next time."
-            )
+
+
+def make_private(stream: TextIO) -> None:
+    """If a stream goes to a regular file, leave it to its owner alone, or raise ``OSError``.
+
+    Call this before the registry learns of a new token, because a token that is not saved is lost.
+    """
+    if sys.platform == "win32":  # The mode does not control the readers there.
+        return
+    try:
+        descriptor = stream.fileno()
+        mode = os.fstat(descriptor).st_mode
+    except OSError:  # A replacement of stdout may have no descriptor.
+        return
+    if not stat.S_ISREG(mode) or not mode & _SHARED:
+        return
+
+    with contextlib.suppress(OSError):
+        os.fchmod(descriptor, mode & stat.S_IRWXU)
+    if os.fstat(descriptor).st_mode & _SHARED:  # Some file systems ignore the change silently.
+        raise PermissionError(
+            "The output has a secret, but its file cannot be made private. Redirect the output to "
+            "a file that you own"
+        )
 
 
 def warn_if_exposed(*files: Path | None) -> None:

@@ -26,6 +26,7 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.options import server_option
 from waypost._cli.output import echo
+from waypost._cli.secret_output import make_private
 from waypost._client.admin import read_certificate, read_status
 from waypost._net.ip import is_loopback
 from waypost._os.terminal import sentence
@@ -59,6 +60,7 @@ def ui(port: int, server: str) -> int:
     The printed link works in any number of tabs, but only in the first browser that opens it. The
     console is available until you press Ctrl-C.
     """
+    make_private(sys.stdout)  # The link gives the permissions of the token.
     with PageServer(port, RegistryHttp(server)) as page:
         if output.is_for_people():
             echo(f"The console is at {page.link}", "Press Ctrl-C to stop.")

@@ -1,6 +1,7 @@
 """Tests for the commands that write a token or a secret to a file."""
 
 import stat
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -82,16 +83,48 @@ def test_cluster_secret_and_invite_are_saved_privately(cli: Cli) -> None:
     assert (invite.read_text()[:4], mode_of(invite)) == ("wpn_", 0o600)
 
 
+def test_redirected_secret_makes_its_file_private(cli: Cli) -> None:
+    file = cli.directory / "output"
+    data = "--data-dir", str(cli.directory / "data")
+
+    def mode_after(*command: str) -> int:
+        with file.open("w") as redirected:
+            file.chmod(0o664)
+            assert cli.spawn(*command, stdout=redirected).code == 0
+        assert file.read_text()
+        return mode_of(file)
+
+    assert mode_after("cluster", "secret") == 0o600
+    with server_in_thread(secured_config(cli.directory / "data"), http_port=None):
+        assert mode_after("allow", "orders", *data) == 0o600
+        assert mode_after("allow", "orders", *data) == 0o664  # No token is printed again.
+        assert mode_after("rotate", "orders", *data) == 0o600
+        assert mode_after("cluster", "invite", *data) == 0o600
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_no_token_is_issued_for_a_file_that_stays_readable(cli: Cli, admin: str) -> None:
+    orders = cli.run("allow", "orders", server=admin).out
+    before = cli.run("list", "identities", server=admin).json
+
+    for command in ("allow", "prices"), ("rotate", "orders", "--old", "0"):
+        # Not even root can change the mode of this regular file.
+        with Path("/proc/self/comm").open("w") as redirected:
+            result = cli.spawn(*command, server=admin, stdout=redirected)
+        assert (result.code != 0, "cannot be made private" in result.err) == (True, True)
+
+    assert cli.run("list", "identities", server=admin).json == before
+    assert cli.run("list", "services", server=orders).code == 0
+
+
 @pytest.mark.parametrize(("mode", "is_exposed"), [(0o644, True), (0o640, False)])
 @pytest.mark.needs("agent")
 def test_exposed_token_file_causes_warnings(
     cli: Cli, admin: str, mode: int, is_exposed: bool
 ) -> None:
     file = cli.directory / "agent.token"
-    with file.open("w") as redirected:
-        file.chmod(mode)
-        allowed = cli.spawn("allow", "m", "--agent", "m", server=admin, stdout=redirected)
-    assert ("chmod" in allowed.err) == is_exposed
+    assert cli.run("allow", "m", "--agent", "m", "--output", str(file), server=admin).code == 0
+    file.chmod(mode)
 
     options = "--name", "m", "--http-port", "0", "--dns-port", "0"
     with cli.start("agent", *options, server=f"@{file}") as agent:

@@ -28,6 +28,7 @@ import waypost
 from waypost._application.toml_parser import parse_toml
 from waypost._cli import exits
 from waypost._cli.output import echo
+from waypost._cli.secret_output import make_private
 from waypost._cli.serve.access import must_be_secured, read_join
 from waypost._client.admin import request_access, request_cluster
 from waypost._deploy import needrestart
@@ -456,6 +457,7 @@ async def _invites() -> list[str]:
     if all(is_loopback(split_host_port(address)[0]) for address in state.addresses):
         return []
 
+    make_private(sys.stdout)
     for invite in invites:
         await request_access(server, AccessRequest("invite", sha256=sha256_of(invite)))
     return [connection_text(invite, state.addresses, state.fingerprint) for invite in invites]

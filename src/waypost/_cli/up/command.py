@@ -24,6 +24,7 @@ from waypost._application.programs import FileProgram
 from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.output import echo
+from waypost._cli.secret_output import make_private
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
@@ -312,6 +313,7 @@ class _Application:
             if not self._prerequisites[name] & unready:
                 self._announced.add(name)
                 text = f"{name} is left out. Run it in a second terminal:"
+                make_private(sys.stderr)  # The command has a token.
                 say(self._prefix, f"{text}\n\n    {self._command_of(name)}\n")
 
     def _command_of(self, name: str) -> str:
@@ -403,6 +405,7 @@ class _Application:
             self._report_end(replica)
 
     def _print_summary(self, console: str, login: str) -> None:
+        make_private(sys.stdout)
         api = f"http://{self._registry.server.http_address}"
         if not output.is_for_people():
             replicas = [
