@@ -1,5 +1,6 @@
 # Prometheus alerting rules. They assume that a job named "waypost" scrapes every node.
 # Each rule corresponds to the problem of the same name, which 'waypost status' describes.
+# A clause with ALERTS keeps an alert firing while its problem goes on with another cause, so that it is not reported as resolved.
 # See docs/reference/runbook.md for how to respond to each alert.
 groups:
   - name: waypost
@@ -11,12 +12,16 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "The cluster has no quorum and is rejecting writes.", runbook: "docs/reference/runbook.md#waypostnoquorum"}
       - alert: WaypostMemberDown
-        expr: max by (job) (waypost_problems{kind=~"MemberDown|NoQuorum"}) > 0 unless min by (job) (waypost_problems{kind="NoQuorum"}) > 0
+        expr: >-
+          max by (job) (waypost_problems{kind=~"MemberDown|NoQuorum"}) > 0 unless min by (job) (waypost_problems{kind="NoQuorum"}) > 0
+          or max by (job) (waypost_problems{kind="NoQuorum"}) > 0 and on (job) ALERTS{alertname="WaypostMemberDown", alertstate="firing"}
         for: 3m
         labels: {severity: warning}
         annotations: {summary: "A cluster member is down or unreachable.", runbook: "docs/reference/runbook.md#waypostmemberdown"}
       - alert: WaypostMemberBehind
-        expr: max by (job) (waypost_problems{kind="MemberBehind"}) > 0
+        expr: >-
+          max by (job) (waypost_problems{kind="MemberBehind"}) > 0
+          or max by (job) (waypost_problems{kind="MemberDown"}) > 0 and on (job) ALERTS{alertname="WaypostMemberBehind", alertstate="firing"}
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "A reachable member is not catching up with the log.", runbook: "docs/reference/runbook.md#waypostmemberbehind"}
@@ -72,7 +77,9 @@ groups:
       # The next three rules use a metric with a service label, so that each alert can be routed to the service's owner.
       - alert: WaypostServiceDown
         # A node that is cut off has an outdated catalog.
-        expr: max by (job, service) (waypost_service_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
+        expr: >-
+          max by (job, service) (waypost_service_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
+          or max by (job, service) (ALERTS{alertname="WaypostServiceDown", alertstate="firing"}) and on (job) max by (job) (waypost_hears_majority) == 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.service }} has no usable instance.", runbook: "docs/reference/runbook.md#waypostservicedown"}
@@ -82,11 +89,14 @@ groups:
           max by (job, service) (waypost_service_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
           unless on (job, service) waypost_traffic_calls_failing > 0
           unless on (job, service) waypost_degraded_by_machine
+          or max by (job, service) (waypost_service_state{state=~"degraded|down"} unless on (job, instance) waypost_hears_majority == 0) and on (job, service) ALERTS{alertname="WaypostServiceDegraded", alertstate="firing"}
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.service }} has a faulty instance, or fewer usable ones than its declared minimum.", runbook: "docs/reference/runbook.md#waypostservicedegraded"}
       - alert: WaypostCallsFailing
-        expr: max by (job, service) (waypost_traffic_calls_failing) > 0
+        expr: >-
+          max by (job, service) (waypost_traffic_calls_failing) > 0
+          or max by (job, service) (waypost_service_state{state="down"} unless on (job, instance) waypost_hears_majority == 0) and on (job, service) ALERTS{alertname="WaypostCallsFailing", alertstate="firing"}
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "Consumers or providers report that the calls to {{ $labels.service }} fail.", runbook: "docs/reference/runbook.md#waypostcallsfailing"}
@@ -95,7 +105,9 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "Another service has registered the address of a dead instance.", runbook: "docs/reference/runbook.md#waypostaddresstaken"}
       - alert: WaypostWorkerDown
-        expr: max by (job, program) (waypost_program_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
+        expr: >-
+          max by (job, program) (waypost_program_state{state="down"} unless on (job, instance) waypost_hears_majority == 0)
+          or max by (job, program) (ALERTS{alertname="WaypostWorkerDown", alertstate="firing"}) and on (job) max by (job) (waypost_hears_majority) == 0
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "No replica of the worker {{ $labels.program }} stays running.", runbook: "docs/reference/runbook.md#waypostworkerdown"}
@@ -104,16 +116,21 @@ groups:
         expr: >-
           max by (job, program) (waypost_program_state{state="degraded"} unless on (job, instance) waypost_hears_majority == 0)
           unless on (job, program) label_replace(waypost_degraded_by_machine, "program", "$1", "service", "(.+)")
+          or max by (job, program) (waypost_program_state{state=~"degraded|down"} unless on (job, instance) waypost_hears_majority == 0) and on (job, program) ALERTS{alertname="WaypostWorkerDegraded", alertstate="firing"}
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The worker {{ $labels.program }} has missing or failing replicas.", runbook: "docs/reference/runbook.md#waypostworkerdegraded"}
       - alert: WaypostJobFailed
-        expr: max by (job, program) (waypost_program_state{state="failed"} unless on (job, instance) waypost_hears_majority == 0)
+        expr: >-
+          max by (job, program) (waypost_program_state{state="failed"} unless on (job, instance) waypost_hears_majority == 0)
+          or max by (job, program) (waypost_program_state{state="overdue"} unless on (job, instance) waypost_hears_majority == 0) and on (job, program) ALERTS{alertname="WaypostJobFailed", alertstate="firing"}
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "The latest run of the job {{ $labels.program }} has failed.", runbook: "docs/reference/runbook.md#waypostjobfailed"}
       - alert: WaypostJobOverdue
-        expr: max by (job, program) (waypost_program_state{state="overdue"} unless on (job, instance) waypost_hears_majority == 0)
+        expr: >-
+          max by (job, program) (waypost_program_state{state="overdue"} unless on (job, instance) waypost_hears_majority == 0)
+          or max by (job, program) (waypost_program_state{state="failed"} unless on (job, instance) waypost_hears_majority == 0) and on (job, program) ALERTS{alertname="WaypostJobOverdue", alertstate="firing"}
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "A run of the job {{ $labels.program }} holds up the next one.", runbook: "docs/reference/runbook.md#waypostjoboverdue"}

@@ -197,6 +197,37 @@ def test_lost_machine_silences_only_warnings(
     assert fire_exactly(dict.fromkeys(names, "1"), tmp_path, expected)
 
 
+@pytest.mark.parametrize(
+    ("kind", "metric", "first", "second"),
+    [
+        ("ServiceDegraded", 'waypost_service_state{service="a"', "degraded", "down"),
+        ("WorkerDegraded", 'waypost_program_state{program="a"', "degraded", "down"),
+        ("JobFailed", 'waypost_program_state{program="a"', "failed", "overdue"),
+    ],
+)
+def test_alert_lasts_while_its_cause_changes(
+    kind: str, metric: str, first: str, second: str, tmp_path: Path
+) -> None:
+    inputs = [
+        {"series": f'{metric},job="waypost",state="{state}"}}', "values": values}
+        for state, values in ((first, "1x9 stale"), (second, "_x10 1x9 stale"))
+    ]
+    checks = [
+        {
+            "expr": f'count(ALERTS{{alertname="Waypost{kind}",alertstate="firing"}}) or vector(0)',
+            "eval_time": f"{minute}m",
+            "exp_samples": [{"labels": "{}", "value": count}],
+        }
+        for minute, count in ((9, 1), (11, 1), (19, 1), (21, 0))
+    ]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
+    (path := tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "15s", "tests": [test]})
+    )
+
+    subprocess.run(["promtool", "test", "rules", path], check=True)
+
+
 def test_rollout_alerts_fire_once_for_all_nodes_and_end(tmp_path: Path) -> None:
     series = {'waypost_hears_majority{job="waypost",instance="c"}': "0x30"}
     kinds = ["RolloutRolledBack", "RolloutPaused", "RolloutStuck", "InstancesUnused"]

@@ -52,6 +52,31 @@ RECENT_MAX: Final = 200
 CRASH_LOG_EVERY_S: Final = 60.0
 """The minimum time between the tracebacks of a component, which may fail at every write."""
 _ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
+_SELF_CHECK: Final = "self-check"
+# The subject of these kinds is a cause, which can change while the problem lasts.
+_WITH_CAUSE: Final = (
+    "ServiceDown",
+    "ServiceDegraded",
+    "MtlsNotEnforced",
+    "AgentDown",
+    "LoginFailing",
+)
+# The kinds that can take the place of a kind, although nothing has been repaired.
+_SUCCESSORS: Final = {
+    "MemberBehind": ("MemberDown",),
+    "ClockSkew": ("MemberDown",),
+    "DiskLow": ("DiskFull",),
+    "ServiceDown": ("CallsFailing",),
+    "ServiceDegraded": ("ServiceDown", "CallsFailing"),
+    "CallsFailing": ("ServiceDown",),
+    "WorkerDegraded": ("WorkerDown",),
+    "JobFailed": ("JobOverdue",),
+    "JobOverdue": ("JobFailed",),
+    "RolloutPaused": ("RolloutStuck", "RolloutRolledBack"),
+    "RolloutStuck": ("RolloutPaused", "RolloutRolledBack"),
+    "MtlsUnconfirmed": ("MtlsNotEnforced",),
+    "MtlsNotEnforced": ("MtlsUnconfirmed",),
+}
 
 
 class ProblemEvent(msgspec.Struct, frozen=True):
@@ -76,11 +101,25 @@ class CommonCause(Protocol):
 
 
 class _Key(NamedTuple):
-    """Identifies a problem across checks, even if its message changes."""
+    """Identifies a problem and its cause across checks, even if its message changes."""
 
     kind: str
     subject: str
     service: str
+
+
+class _Trouble(NamedTuple):
+    """Identifies a problem across checks, even if its cause changes."""
+
+    kind: str
+    affected: str
+
+    def is_among(self, troubles: Iterable[_Trouble]) -> bool:
+        """Return True if the problem may go on as one of these. A summary has no name."""
+        kinds = (self.kind, *_SUCCESSORS.get(self.kind, ()))
+        return any(
+            other.kind in kinds and self.affected in ("", other.affected) for other in troubles
+        )
 
 
 class _LoggedEvent(NamedTuple):
@@ -114,8 +153,12 @@ class Problems:
         """The time of the next check for problems to log."""
         self._seen: set[_Key] = set()
         """The problems that the previous check found."""
-        self._logged: dict[_Key, NodeProblem] = {}
+        self._logged: set[_Key] = set()
+        """The current problems whose messages have been logged."""
+        self._open: dict[_Trouble, NodeProblem] = {}
         """The problems whose beginning has been logged, but not yet their end."""
+        self._gone: set[_Trouble] = set()
+        """The open problems of which the previous check found no sign."""
         self._recent: deque[_LoggedEvent] = deque(maxlen=RECENT_MAX)
 
     def add(self, finder: Finder, *, is_private: bool = False) -> None:
@@ -191,7 +234,7 @@ class Problems:
         problems = _collect((*self._readiness, *self._public, *filtered, *private))
         if cause is not None:
             problems = cause.merged_into(problems)
-        return sorted(problems, key=lambda problem: _ORDER[problem.severity])
+        return by_severity(problems)
 
     def of_service(self, name: str, *, with_private: bool) -> list[NodeProblem]:
         """Return the current problems that name a service, the most severe first."""
@@ -200,7 +243,7 @@ class Problems:
             return service == name
 
         finders = (partial(finder, is_this_service, with_private) for finder in self._filtered)
-        return sorted(_collect(finders), key=lambda problem: _ORDER[problem.severity])
+        return by_severity(_collect(finders))
 
     def critical(self) -> NodeProblem | None:
         """Return the first problem that makes the node unready, or None if the node is ready."""
@@ -229,19 +272,64 @@ class Problems:
         # A problem has begun once both this check and the previous one have found it.
         for key, problem in current.items():
             if key in self._seen and key not in self._logged:
-                self._logged[key] = problem
+                self._logged.add(key)
+                self._open[_trouble_of(problem)] = problem
                 self._recent.append(_LoggedEvent(now_ns, problem, is_resolved=False))
                 step = f" Run: {problem.command}" if problem.command else ""
                 log.warning("%s: %s%s", problem.kind, problem.message, step)
 
-        # A problem has ended once both this check and the previous one have not found it.
-        ended = self._logged.keys() - current.keys() - self._seen
-        for key in ended:
-            problem = self._logged.pop(key)
-            self._recent.append(_LoggedEvent(now_ns, problem, is_resolved=True))
-            subject = problem.service or problem.subject
-            log.warning("Resolved %s%s.", problem.kind, f": {subject}" if subject else "")
+        self._logged &= current.keys() | self._seen
         self._seen = set(current)
+
+        # A problem has ended once both this check and the previous one have found no sign of it.
+        gone = self._without_sign(current.values())
+        for trouble in sorted(gone & self._gone):
+            problem = self._open.pop(trouble)
+            self._recent.append(_LoggedEvent(now_ns, problem, is_resolved=True))
+            name = trouble.affected and (problem.service or problem.subject)
+            log.warning("Resolved %s%s.", problem.kind, f": {name}" if name else "")
+        self._gone = gone & self._open.keys()
+
+    def _without_sign(self, current: Iterable[NodeProblem]) -> set[_Trouble]:
+        """Return the open problems that do not go on, with any cause or under another kind."""
+        found = set(map(_trouble_of, current))
+        gone = {trouble for trouble in self._open if not trouble.is_among(found)}
+        if not gone or _Trouble("ComponentDown", _SELF_CHECK) in found:
+            return set()
+
+        if _Trouble("NoQuorum", "") in found:  # The node does not know how the clients are doing.
+            return {trouble for trouble in gone if self._open[trouble].scope == "registry"}
+        if self.common_cause() is not None:  # The problem of a silent machine covers its replicas.
+            gone = {trouble for trouble in gone if trouble.kind != "ReplicaMissing"}
+
+        # A summary or a common cause may hide a service, so ask for the missing ones alone.
+        names = {trouble.affected for trouble in gone}
+        finders = (partial(finder, names.__contains__, True) for finder in self._filtered)
+        hidden = set(map(_trouble_of, _collect(finders)))
+        summaries = {trouble for trouble in hidden if not trouble.affected}
+        return {
+            trouble
+            for trouble in gone
+            if not trouble.is_among(hidden) and not _Trouble(trouble.kind, "").is_among(summaries)
+        }
+
+
+def affected_by(problem: NodeProblem) -> str:
+    """Return the name of the service, member or other thing that has a problem, or else ""."""
+    if problem.service or problem.kind in _WITH_CAUSE:
+        return problem.service
+    if problem.kind in ("MemberDown", "MemberBehind", "ClockSkew"):
+        return problem.subject.partition(" at ")[0]  # The address and a witness may follow.
+    return problem.subject
+
+
+def _trouble_of(problem: NodeProblem) -> _Trouble:
+    return _Trouble(problem.kind, affected_by(problem))
+
+
+def by_severity(problems: Iterable[NodeProblem]) -> list[NodeProblem]:
+    """Return the problems with the most severe first, and otherwise in their order."""
+    return sorted(problems, key=lambda problem: _ORDER[problem.severity])
 
 
 def report_to_loop(error: Exception) -> None:
@@ -318,5 +406,5 @@ def _collect(finders: Iterable[Finder]) -> list[NodeProblem]:
         except Exception as error:
             log.debug("A problem source raised an exception.", exc_info=True)
             message = f"The node failed to check its own health ({error!r}). Report this as a bug."
-            problems.append(NodeProblem("ComponentDown", "error", message, "self-check"))
+            problems.append(NodeProblem("ComponentDown", "error", message, _SELF_CHECK))
     return problems

@@ -26,6 +26,64 @@ def test_lasting_problem_is_logged_once_and_a_brief_one_never(
     assert caplog.messages == ["MemberDown: Down at 4.", "Resolved MemberDown: b."]
 
 
+def down(name: str, cause: str = "lost", kind: str = "ServiceDown") -> NodeProblem:
+    return NodeProblem(kind, "error", cause, cause, name, scope="clients")
+
+
+def member(kind: str, subject: str) -> NodeProblem:
+    return NodeProblem(kind, "error", "", subject)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (down("web"), down("web", "crashed")),
+        (down(""), down("web")),
+        (down("web", "impaired", "ServiceDegraded"), down("web")),
+        (down("web", "", "CallsFailing"), down("web")),
+        (down("web"), member("NoQuorum", "")),
+        (down("", "silent agents", "AgentDown"), down("", "gone agents", "AgentDown")),
+        (member("MemberBehind", "b at b:1"), member("MemberDown", "b at b:1")),
+        (member("MemberDown", "b at b:1"), member("MemberDown", "b at b:1, seen from c at c:1")),
+    ],
+)
+def test_problem_whose_cause_changes_has_not_ended(first: NodeProblem, second: NodeProblem) -> None:
+    problems, current = Problems(0), list[NodeProblem]()
+    problems.add(lambda: current)
+
+    for step, found in enumerate([[first]] * 3 + [[second]] * 5):
+        current[:] = found
+        problems.tick(STARTING_NS + step * 10**9)
+    events = [(each.problem, each.is_resolved) for each in problems.recent(0)]
+    assert events == [(first, False), (second, False)]
+
+    current.clear()
+    for step in 8, 9:
+        problems.tick(STARTING_NS + step * 10**9)
+    resolved = {each.problem.kind for each in problems.recent(0) if each.is_resolved}
+    assert resolved == {first.kind, second.kind}
+
+
+def test_service_that_moves_into_a_summary_is_not_resolved(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    problems, names = Problems(0), ["web", "www"]
+    problems.add_filtered(
+        lambda shows, _: per_service(
+            "ServiceDown", "error", "", "{0}.", dict.fromkeys(filter(shows, names), "")
+        )
+    )
+
+    for step in range(8):
+        if step == 3:
+            names[:] = [*"abcdefg", "web"]
+        problems.tick(STARTING_NS + step * 10**9)
+
+    assert [each for each in caplog.messages if "Resolved" in each] == [
+        "Resolved ServiceDown: www."
+    ]
+
+
 def test_private_problems_are_hidden_on_request() -> None:
     problems = Problems(0)
     problems.add(lambda: [NodeProblem("ServiceDown", "warning", "secret")], is_private=True)
