@@ -12,9 +12,10 @@ from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, shown_server
 from waypost._cli.output import echo
 from waypost._client.registry import core_of
+from waypost._os.client_thread import client_loop_of
 from waypost._os.terminal import visible
 from waypost._protocol.native.diagnostics import FailingRoute
-from waypost._protocol.native.wire import Inspect, NodeStatus, SiteStatus
+from waypost._protocol.native.wire import STATUS, Inspect, NodeStatus, SiteStatus, decode_status
 from waypost.errors import WaypostError
 
 _ROUTES_S: Final = 2.0
@@ -25,22 +26,25 @@ _ROUTES_S: Final = 2.0
 @click.option("--details", is_flag=True, help="Also show the node's version, ports and counters.")
 @client_command("get the status", has_namespace=False)
 async def status(registry: waypost.Registry, details: bool) -> int:
-    """Show the problems of the registry and its services, followed by a summary of the node.
+    """Show the problems of all nodes and of the services, followed by a summary of the node.
 
     The most severe problems come first, with the routes that fail most if the token may operate
     their services. JSON output always includes the details.
 
     \b
-    Exit codes: 0 nothing is broken (there may be warnings), 5 the node does not accept writes
+    Exit codes: 0 nothing is broken (there may be warnings), 5 a node does not accept writes
     or reports an error.
     """
-    node = await registry.status()
+    core = core_of(registry)
+    node = decode_status(
+        await client_loop_of(core).run(core.requests.send(STATUS, lambda: "cluster"))
+    )
 
     routes = list[FailingRoute]()
     # A node with problems may fail to return the routes. Show the problems even in that case.
     with suppress(WaypostError, TimeoutError):
         async with asyncio.timeout(_ROUTES_S):
-            body = await core_of(registry).inspect(Inspect("routes"))
+            body = await core.inspect(Inspect("routes"))
         routes = msgspec.json.decode(body, type=list[FailingRoute])
 
     if output.is_for_people():

@@ -75,6 +75,8 @@ class NodeProblem(msgspec.Struct, frozen=True, gc=False):
     """The command to run next, which works in every default namespace, or "" if there is none."""
     scope: str = "registry"
     """``registry``, or ``clients`` for a problem of services, agents or logins."""
+    nodes: tuple[str, ...] = ()
+    """The nodes that report the problem, in a list that covers the whole cluster."""
 
     @property
     def is_failure(self) -> bool:

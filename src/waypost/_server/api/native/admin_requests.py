@@ -120,7 +120,13 @@ def read_backup(requester: Requester, frame_id: int, body: bytes, backup: Backup
     requester.respond_later(frame_id, wire.PIECE, partial(backup.read, wire.decode_text(body)))
 
 
-def status(requester: Requester, frame_id: int) -> None:
+def status(requester: Requester, frame_id: int, body: bytes) -> None:
+    """Send the node's status. Only a request for the whole cluster waits for other nodes."""
+    if body and wire.decode_text(body) == "cluster":
+        work = requester.features.diagnostics.status
+        requester.respond_later(frame_id, wire.STATE, work, is_urgent=True)
+        return
+
     node_status = requester.features.registry.status(requester.principal)
     requester.connection.send(wire.STATE, frame_id, wire.encode(node_status))
 

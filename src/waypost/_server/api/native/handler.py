@@ -326,7 +326,7 @@ class RequestHandler:
             case wire.CERTIFICATE:
                 admin_requests.certificate(requester, frame_id, body)
             case wire.STATUS:
-                admin_requests.status(requester, frame_id)
+                admin_requests.status(requester, frame_id, body)
 
             case _:
                 raise Invalid(

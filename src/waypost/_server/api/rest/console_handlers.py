@@ -28,7 +28,6 @@ from waypost._server.features.diagnostics.history import NOW_MS
 from waypost._server.features.diagnostics.operations import NAMESPACES_MAX
 from waypost._server.features.diagnostics.search import search
 from waypost._server.features.diagnostics.service_list import ORDERS
-from waypost._server.features.diagnostics.visibility import status_in
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import json_array
@@ -163,15 +162,12 @@ async def overview(call: Call) -> Response:
     limit = call.query.number("limit", 50)
     name = call.query.one("name").strip()
     order = call.query.choice("order", ORDERS, "health")
-    status = status_in(call.registry, _namespace(call))
     is_unfiltered = query == Query(health="any")
     filters = None if is_unfiltered else query
     offset = call.query.number("offset")
 
     diagnostics = call.features.diagnostics
-    report = await diagnostics.overview(
-        status, limit, name, filters, offset, order, _namespace(call)
-    )
+    report = await diagnostics.overview(limit, name, filters, offset, order, _namespace(call))
     if limit:  # A namespace may have keys, but no service.
         of_keys = [namespace or "/" async for namespace in call.features.keys.namespaces()]
         namespaces = sorted({*report.namespaces, *of_keys})[:NAMESPACES_MAX]

@@ -14,6 +14,7 @@ import msgspec
 from waypost._balance._averages import median
 from waypost._protocol.native.diagnostics import BackupSchedule, MemberHealth
 from waypost._protocol.problems import NodeProblem
+from waypost._server.features.diagnostics.cluster_problems import Reader, merged, with_silent
 from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.consumers import Dependency, SampledCall
@@ -25,6 +26,7 @@ REPORT: Final = "node report"
 """The name of the peer call that returns a ``NodeReport``."""
 WAIT_S: Final = 0.3
 """The timeout for a peer's report. The value is well below the console's 1 s refresh interval."""
+_PROBLEMS_WAIT_S: Final = 0.6  # A late report is a warning, so a busy peer gets more time.
 Topic = Literal["state", "details", "consensus", "dependencies", "calls"]
 _SYNCS_WITHIN_S: Final = 900
 """The age of the disk syncs that are rated. It matches the window of the ``SlowDisk`` problem."""
@@ -52,7 +54,7 @@ class NodeDetails(msgspec.Struct, frozen=True):
 
 
 class NodeReport(msgspec.Struct, omit_defaults=True):
-    """The state of one node. Each of the last four fields is filled only for its ``Topic``."""
+    """The state of one node. Each of the last five fields is filled only for its ``Topic``."""
 
     name: str
     role: str
@@ -68,6 +70,8 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     dependencies: list[Dependency] = []
     calls: list[SampledCall] = []
     details: NodeDetails | None = None
+    problems: list[NodeProblem] | None = None
+    """The problems that a reader may see. They replace the details if a request names a reader."""
 
 
 class NodeReports:
@@ -89,9 +93,12 @@ class NodeReports:
         self._channel = self._node.peers.channel(REPORT, self._respond)
 
     def _own(self, topic: Topic, subject: str) -> NodeReport:
-        """Build this node's report. ``subject`` is the service for the topic "calls"."""
+        """Build this node's report.
+
+        ``subject`` is the service for the topic "calls". For "details", it may be a ``Reader`` in
+        JSON. That is no topic of its own, because release 1.1 logs an error for an unknown topic.
+        """
         node = self._node
-        details = self._details() if topic == "details" else None
         engine = node.engine
         status = node.engine.member_status
         report = NodeReport(
@@ -102,7 +109,6 @@ class NodeReports:
             on_disk=status.durable,
             committed=status.commit,
             clock_ms=monotonic() * 1000,
-            details=details,
         )
 
         match topic:
@@ -112,7 +118,11 @@ class NodeReports:
                 report.dependencies = node.observers.consumers.dependencies()
             case "calls":
                 report.calls = node.observers.consumers.samples(subject)
-            case "state" | "details":
+            case "details" if subject:
+                report.problems = msgspec.json.decode(subject, type=Reader).problems_on(node)
+            case "details":
+                report.details = self._details()
+            case "state":
                 pass
         return report
 
@@ -133,7 +143,25 @@ class NodeReports:
         topic, subject = msgspec.msgpack.decode(body, type=tuple[Topic, str])
         return msgspec.msgpack.encode(self._own(topic, subject))
 
-    async def gather(self, topic: Topic, subject: str = "") -> list[NodeReport]:
+    async def problems(self, reader: Reader) -> tuple[list[NodeProblem], list[NodeReport]]:
+        """Return the problems of all nodes that a reader may see, and the reports behind them."""
+        names = [member.name for member in self._node.peers.members()]
+        subject = msgspec.json.encode(reader).decode()
+        reports = await self.gather("details", subject, _PROBLEMS_WAIT_S)
+
+        by_node = dict[str, list[NodeProblem]]()
+        for report in reports:
+            if report.problems is not None:
+                by_node[report.name] = report.problems
+            elif report.details is not None:
+                by_node[report.name] = reader.among_unselected(report.details.problems)
+
+        silent = [name for name in names if name not in by_node]
+        return with_silent(merged(self._node.name, by_node), silent), reports
+
+    async def gather(
+        self, topic: Topic, subject: str = "", wait_s: float = WAIT_S
+    ) -> list[NodeReport]:
         """Return the reports of all nodes that respond in time.
 
         Event timestamps are converted to Unix time on this node's clock.
@@ -149,7 +177,7 @@ class NodeReports:
                 if name == node.name:
                     report = self._own(topic, subject)
                 else:
-                    async with asyncio.timeout(WAIT_S):
+                    async with asyncio.timeout(wait_s):
                         body = await self._channel.call(name, request)
                     report = msgspec.msgpack.decode(body, type=NodeReport)
 

@@ -28,11 +28,17 @@ from waypost._protocol.routing.rules import Split, split_of
 from waypost._server.catalog.access.grants import may_request, viewed_namespace
 from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past
+from waypost._server.features.diagnostics.cluster_problems import Reader
 from waypost._server.features.diagnostics.dependencies import Dependencies
 from waypost._server.features.diagnostics.history import RELEASES_MAX, Releases, deployments_of
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.node_metrics import metrics_of_services
-from waypost._server.features.diagnostics.node_reports import NodeDetails, NodeReports, members_of
+from waypost._server.features.diagnostics.node_reports import (
+    NodeDetails,
+    NodeReport,
+    NodeReports,
+    members_of,
+)
 from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.rollouts import RolloutSurvey
@@ -162,9 +168,19 @@ class Diagnostics:
         if service:
             require_request(wire.RESOLVE, "view the history of", service)
 
+    async def status(self) -> wire.NodeStatus:
+        """Return the node's status, with the problems of all nodes."""
+        status, _ = await self._status_and_reports("")
+        return status
+
+    async def _status_and_reports(self, namespace: str) -> tuple[wire.NodeStatus, list[NodeReport]]:
+        status = self._registry.status()
+        reader = Reader(effective_identity(PRINCIPAL.get()).grants, namespace)
+        problems, reports = await self._reports.problems(reader)
+        return msgspec.structs.replace(status, problems=problems), reports
+
     async def overview(
         self,
-        status: wire.NodeStatus,
         limit: int,
         name: str = "",
         query: Query | None = None,
@@ -178,7 +194,7 @@ class Diagnostics:
         matching ``query`` are included. The first ``offset`` services are skipped.
         If ``limit`` is 0, the services are not examined, and their counts are 0.
         """
-        reports = await self._reports.gather("state")
+        status, reports = await self._status_and_reports(namespace)
         catalog = self._registry.visible().catalog
 
         namespaces = set[str]()

@@ -1,23 +1,17 @@
 """Limit the results of a diagnostic query to a namespace, and to what the principal may see."""
 
 from collections.abc import Callable
-from functools import partial
-from typing import Final
 
 from msgspec.structs import replace
 
 from waypost._client.settings.variables import NO_NAMESPACE
-from waypost._protocol.native.applications import environment_of
 from waypost._protocol.native.diagnostics import (
     PastCallSettings,
     PastChange,
     PastChanges,
     PastSplit,
 )
-from waypost._protocol.native.wire import NodeStatus
-from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.access.grants import may_inspect
-from waypost._server.features.diagnostics.placements import namespaces_of
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     effective_identity,
@@ -26,9 +20,6 @@ from waypost._server.registry.auth.principals import (
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.model import namespace_of
-
-_OF_APPLICATIONS: Final = ("ReplicaMissing", "ReplicaUnrecorded", "ProgramStopped", "MountLost")
-"""The kinds of problem whose subject begins with an application's name, or is "machine NAME"."""
 
 
 def principal_may_inspect(service: str) -> bool:
@@ -78,25 +69,3 @@ def with_visible_authors(page: PastChanges, visible: VisibleIdentities) -> PastC
         splits=[with_witnesses(masked(split)) for split in page.splits],
         call_settings=[masked(change) for change in page.call_settings],
     )
-
-
-def status_in(registry: NodeRegistry, namespace: str) -> NodeStatus:
-    """Return the node's status without the problems of other namespaces.
-
-    The problems of the registry, of machines and of logins concern every namespace. ``namespace``
-    is "/" for the names without one, or "" for all.
-    """
-    if not namespace:
-        return registry.status()
-
-    def is_shown(problem: NodeProblem) -> bool:
-        if problem.kind not in _OF_APPLICATIONS or problem.subject.startswith("machine "):
-            return True
-        application = problem.subject.partition(" ")[0]
-        stored = registry.node.catalog.applications.get(application)
-        own = namespaces_of(stored.record) if stored else {environment_of(application)}
-        return namespace.removeprefix("/") in own
-
-    # One problem can summarize many services, so they are selected before it is worded.
-    status = registry.status(among=partial(is_in_namespace, namespace))
-    return replace(status, problems=list(filter(is_shown, status.problems)))

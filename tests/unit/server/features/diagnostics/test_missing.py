@@ -32,7 +32,7 @@ def has_problems(server: LocalServer, subjects: set[str]) -> bool:
 
 
 async def states(server: LocalServer) -> dict[str, str]:
-    overview = await server.features.diagnostics.overview(server.features.registry.status(), 100)
+    overview = await server.features.diagnostics.overview(100)
     return {each.service: each.state for each in overview.services}
 
 

@@ -18,22 +18,12 @@ export async function show({ offset }, overview) {
       h("h1", title()),
       status.engine !== "etcd" && h("a", { href: link("consensus") }, t("How elections and writes work", "选举与写入的原理")),
     ),
-    problemList(problemsOf(report, status), status),
+    problemList(status.problems, status),
     h("div.tiles", writeTiles(overview), versionTile(status), backupTile(report), agentTile(report)),
     card(t("Nodes", "节点"), nodeTable(report, status), session.isDemo && consensus.killing(report.members)),
     Boolean(status.sites) && sitesCard(status.sites),
     card(t("Agents", "代理"), agentTable(report.agents), pager("offset", report.agent_count)),
   ];
-}
-
-/** Returns each distinct problem once, with the nodes that report it. The most severe come first. */
-function problemsOf({ details }, status) {
-  const byMessage = new Map();
-  for (const [node, { problems }] of Object.entries({ [status.node]: status, ...details })) {
-    for (const each of problems)
-      byMessage.set(each.message, { ...each, nodes: [...(byMessage.get(each.message)?.nodes ?? []), node] });
-  }
-  return [...byMessage.values()].sort((a, b) => (a.severity === "warning") - (b.severity === "warning"));
 }
 
 /** Returns the tiles that show whether the cluster accepts writes, and how many members are up. */

@@ -173,8 +173,8 @@ export const registryFault = ({ problems }) =>
 
 /** Lists problems, except the one that the banner shows for `status`. */
 export function problemList(problems, status) {
-  const inBanner = registryFault(status);
-  const line = ({ kind, severity, message, service, command, nodes }) =>
+  const inBanner = status.unready_reason || registryFault(status)?.message;
+  const line = ({ kind, severity, message, service, command }) =>
     h(
       `p.verdict.${severity === "warning" ? "warn" : "bad"}`,
       { "data-kind": kind },
@@ -183,9 +183,8 @@ export function problemList(problems, status) {
       service
         ? service !== place().service && h("a", { href: link("service", { service }) }, t(`Open ${service}`, `查看 ${service}`))
         : command && h("code", command),
-      nodes && h("span.soft", t(` Reported by ${nodes.join(", ")}.`, ` 由 ${nodes.join("、")} 报告。`)),
     );
-  const listed = problems.filter(({ kind, subject }) => kind !== inBanner?.kind || subject !== inBanner.subject);
+  const listed = problems.filter(({ message }) => message !== inBanner);
   return listed.length > 0 && h("div.problems", listed.map(line));
 }
 
