@@ -249,13 +249,10 @@ class NodeRegistry:
 
     # The node itself
 
-    def status(
-        self, principal: Principal | None = None, among: Callable[[str], bool] = lambda _: True
-    ) -> NodeStatus:
+    def status(self, principal: Principal | None = None) -> NodeStatus:
         """Return the node's status.
 
         Warnings about other clients are included only if the principal may inspect all services.
-        ``among`` selects the services, workers and jobs whose problems are included.
         """
         identity = effective_identity(principal or PRINCIPAL.get())
         return status_of(
@@ -264,7 +261,7 @@ class NodeRegistry:
             self.cluster_version.builds(),
             grants=identity.grants,
             names_clients=may_inspect(identity, ""),
-            shows=lambda name: among(name) and may_request(identity, wire.RESOLVE, name),
+            shows=lambda name: may_request(identity, wire.RESOLVE, name),
             identities=VisibleIdentities(self.node.catalog.identities, identity),
             http_port=self.port_of("http"),
             https_port=self.port_of("https"),
