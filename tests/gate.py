@@ -125,6 +125,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "system/security/test_mutual_tls.py": (
         "test_python_caller_presents_its_certificate",
         "test_plaintext_is_refused",
+        "test_cluster_encrypts_calls_and_refuses_other_callers",
         "test_new_service_of_an_unapplied_file_is_never_open",
         "test_identity_without_the_grant_learns_the_command",
         "test_only_an_explicit_grant_in_the_right_namespace_permits",

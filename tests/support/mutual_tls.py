@@ -1,4 +1,4 @@
-"""A secured node, and programs behind inbound proxies, all as processes on loopback."""
+"""A secured registry, and programs behind inbound proxies, all as processes on loopback."""
 
 import contextlib
 import datetime
@@ -12,6 +12,7 @@ from typing import Any, Self
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from tests.support.ports import free_port
+from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import Cli, NodeProcess, Process, Result
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._net.tls import load_chain
@@ -23,19 +24,25 @@ DAY = datetime.timedelta(days=1)
 
 
 class Mesh(contextlib.ExitStack):
-    """Leaving the block kills the node and all programs."""
+    """Leaving the block kills the nodes and all programs."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, is_cluster: bool = False) -> None:
         super().__init__()
         self.directory, self.cli = directory, Cli(directory)
         self.secret = directory / "secret"
         self.secret.touch(0o600)
         self.secret.write_text(self.cli.run("cluster", "secret").out)
-        self.node = NodeProcess("--secret-file", str(self.secret), directory=directory / "data")
+        options = "--secret-file", str(self.secret)
+        self._cluster = ClusterProcesses(directory, *options) if is_cluster else None
+        self.node = (
+            self._cluster.nodes["a"]
+            if self._cluster
+            else NodeProcess(*options, directory=directory / "data")
+        )
         self.logins: dict[str, str] = {}
 
     def __enter__(self) -> Self:
-        self.enter_context(self.node)
+        self.enter_context(self._cluster or self.node)
         allow = "allow", "admin", "--admin", "--secret-file", str(self.secret)
         login = self.cli.run(*allow, server=self.node.address).out
         self.logins["admin"] = login.strip().removeprefix("WAYPOST=")

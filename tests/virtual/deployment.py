@@ -316,6 +316,11 @@ class Deployment:
             self.all_providers.append(program)
         await self._start(program)
 
+    async def identity(self, name: str, grants: Grants) -> str:
+        """Create an identity, and return its connection string."""
+        await self._allow(name, grants)
+        return self._connection_string(self._tokens[name])
+
     def operator_at(self, node: Node) -> str:
         """Return the connection string that an operator has on a node's machine."""
         state = node.server.node

@@ -563,6 +563,19 @@ def test_registry_without_a_secret_is_an_error(mesh: Mesh) -> None:
     assert "Mutual TLS needs a secured registry" in result.err
 
 
+def test_cluster_encrypts_calls_and_refuses_other_callers(tmp_path: Path) -> None:
+    code = f"URL = 'http://orders.waypost/'\n{ADAPTERS['requests']}"
+    with Mesh(tmp_path, is_cluster=True) as mesh:
+        mesh.allow("web", "--calls", "orders")
+        mesh.allow("monitor", "--resolve", "orders")
+        served = enforced(mesh, "orders")
+
+        assert GRANT in mesh.python("monitor", code).out
+        assert post(served.port).status_code == 403
+        assert mesh.python("web", code).out == "secret!\n"
+        assert served.requests.count("POST /") == 1
+
+
 # Outages and overload
 
 
