@@ -109,6 +109,15 @@ class Cluster:
         """Start the named nodes, or all initial members, and wait for a leader."""
         await self.launch(*names, **node_options)
         await self.leader()
+        await self.secure()
+
+    async def secure(self) -> None:
+        """Secure a new cluster as ``LocalServer.secure`` does, and wait for the running nodes."""
+        first, *others = self.up.values()
+        before = first.node.catalog.identities.revision
+        await first.secure()
+        if first.node.catalog.identities.revision != before:
+            await asyncio.gather(*(server.node.barrier() for server in others))
 
     async def leader(self) -> str:
         """Wait until the running nodes agree on a running leader, and return its name."""

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Any, NoReturn
 
+from tests.support import access
 from tests.support.native_peer import Peer
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
@@ -105,7 +106,8 @@ class NativeHarness:
         self.gate = GatedEngine(engine, self.node)
         self.node.start(self.gate, NoPeers())
         self.node.ticker.stop()  # Timers fire only during ``advance``.
-        self.features = build_features(NodeRegistry(self.node), Dialer(), None)
+        self._registry = NodeRegistry(self.node)
+        self.features = build_features(self._registry, Dialer(), None)
         self.node.sessions.test_port = None  # A real connection would race with the fake clock.
         self.server = NativeServer(self.node, self.features, NoAgentApis(), "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
@@ -116,7 +118,11 @@ class NativeHarness:
         return self.now_ns
 
     async def start(self) -> None:
-        self.address = await self.server.start()
+        with access.as_node():
+            self.address = await self.server.start()
+        if access.is_secured():
+            access.admit_test(self._registry)
+            await access.secure(self.node, has_log=False)
 
     async def stop(self) -> None:
         for peer in self.peers:

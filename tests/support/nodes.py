@@ -16,6 +16,7 @@ from unittest.mock import AsyncMock, patch
 
 import httpx2
 
+from tests.support import access
 from tests.support.extensions import enabled_apis
 from tests.support.waiting import TIMEOUT_S
 from waypost._net.event_loop import new_event_loop
@@ -38,6 +39,15 @@ def server_config(node: NodeConfig | None = None, **options: Any) -> ServerConfi
 def secured_config(data_dir: Path) -> NodeConfig:
     """Return the configuration of a node that requires authentication. See ``secured.py``."""
     return NodeConfig(data_dir=str(data_dir), must_be_secured=True)
+
+
+def _is_left_to_fixtures(node: NodeConfig) -> bool:
+    return access.is_secured() and not (node.must_be_secured or node.secret_file or node.invite)
+
+
+async def _secure(server: Server) -> None:
+    node = server.config.node
+    await access.secure(server.node, has_log=bool(node.data_dir or node.etcd.endpoints))
 
 
 class LocalServer(Server):
@@ -75,8 +85,18 @@ class LocalServer(Server):
         await self.registry.register(instance, ttl_ms=0, health=health)
 
     async def start(self) -> None:
-        await super().start()
+        with access.as_node():
+            await super().start()
         self.is_running = True
+        if _is_left_to_fixtures(self.config.node):
+            access.admit_test(self.registry)
+            if len(self.config.node.initial_cluster) <= 1:  # A cluster needs a leader first.
+                await self.secure()
+
+    async def secure(self) -> None:
+        """Enforce identities, unless the test has asked for an open registry or secures it."""
+        if _is_left_to_fixtures(self.config.node):
+            await _secure(self)
 
     async def stop(self) -> None:
         """Stop gracefully, as for a planned restart."""
@@ -120,6 +140,9 @@ def server_in_thread(node: NodeConfig | None = None, **options: Any) -> Iterator
     """Run a server on a thread with its own event loop."""
     thread = ServerThread(server_config(node, **options), loop_factory=new_event_loop).start()
     try:
+        if _is_left_to_fixtures(thread.server.config.node):
+            access.admit_test(thread.server.registry)
+            thread.submit(_secure(thread.server)).result()
         yield thread
     finally:
         thread.stop()

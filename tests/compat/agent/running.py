@@ -9,6 +9,7 @@ import dns.message
 import dns.rcode
 import httpx2
 
+from tests.support import access
 from tests.support.nodes import UNVERIFIED
 from tests.support.waiting import wait_until
 from waypost._compat.agent.app import Agent, AgentConfig
@@ -59,6 +60,8 @@ class RunningAgent:
 @contextlib.asynccontextmanager
 async def running(server: str, name: str = "m1", **options: Any) -> AsyncIterator[RunningAgent]:
     """Run an agent on free ports. ``server`` is its connection string."""
+    if access.is_secured() and "@" not in server:
+        server = f"{access.AGENT_TOKEN}@{server}"
     registry = parse_connection_string(server)
     agent = Agent(AgentConfig(registry=registry, name=name, http_port=0, dns_port=0, **options))
     try:

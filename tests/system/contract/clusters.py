@@ -113,6 +113,7 @@ class Cluster(clusters.Cluster):
         """Start the named nodes, or all nodes, and wait until the running nodes are ready."""
         await self.launch(*names, **node_options)
         await self.wait_ready()
+        await self.secure()
 
     async def kill(self, *names: str) -> None:
         if self._etcd is not None:

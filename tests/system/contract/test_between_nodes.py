@@ -73,6 +73,7 @@ async def test_failed_probe_is_confirmed_by_another_node(
         await wait_until(lambda: has_health("critical"))
 
 
+@pytest.mark.grants("viewer")
 async def test_console_at_every_node_has_the_details_of_all_nodes(cluster: Cluster) -> None:
     for name in cluster.names:
         async with cluster.http(name) as http:

@@ -13,11 +13,14 @@ from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost._server.config import ServerConfig
+from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 
 
 async def actions(server: Server, configuration: Apply) -> list[str]:
     request = ConfigurationRequest("apply", configuration)
-    return [each.action for each in (await server.features.configuration.handle(request)).changes]
+    with using_principal(OperatorPrincipal(server.node.writes)):
+        result = await server.features.configuration.handle(request)
+    return [each.action for each in result.changes]
 
 
 @on(DURABLE)

@@ -125,6 +125,7 @@ async def test_cut_off_node_rejects_renewals_and_expires_nothing(
 
 @on(REPLICATED)
 @pytest.mark.needs("consul")
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_node_without_quorum_reports_it_on_every_api(faulty: Cluster, service: str) -> None:
     name = faulty.leader_or_any()
     node = faulty.up[name].node

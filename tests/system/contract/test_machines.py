@@ -11,6 +11,7 @@ from waypost._protocol.native.commands import ReportCheck
 pytestmark = pytest.mark.needs("agent")
 
 
+@pytest.mark.grants("admin")
 async def test_machine_has_one_copy_of_its_services(
     cluster: Cluster, service: str, tmp_path: Path
 ) -> None:

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
@@ -10,6 +12,9 @@ from waypost._protocol.routing.rollout_plan import RolloutPlan
 from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost.model import Instance
 
+pytestmark = pytest.mark.grants("operate")
+
+CALLERS = "shop", "mail"
 PLAN = RolloutPlan(steps=(10, 50), hold_ms=0, deadline_ms=600_000)
 """A plan that ends as soon as the reports allow a verdict, and not before."""
 
@@ -19,6 +24,9 @@ async def start(cluster: Cluster, service: str) -> None:
     for version in "12":
         instance = Instance(service, f"i{version}", "127.1.0.1", 9, version=version)
         await server.registry.register(instance, ttl_ms=0)
+    for identity in CALLERS:  # A rollout trusts only those who have called the service before.
+        calls = InstanceCounts("i1", "1", Counts(1, 0, {9: 1}))
+        server.features.traffic.report(identity, TrafficReport("c", 200, {service: [calls]}))
     await server.features.rollouts.handle(RolloutRequest(service, "start", "2", PLAN))
 
 
@@ -28,7 +36,7 @@ async def report_until_ended(cluster: Cluster, service: str, errors: int) -> Rol
     request = RolloutRequest(service, "status")
 
     async def has_ended() -> bool:
-        for identity in "shop", "mail":
+        for identity in CALLERS:
             new = InstanceCounts("i2", "2", Counts(50, errors, {9: 50 - errors}))
             old = InstanceCounts("i1", "1", Counts(450, 0, {9: 450}))
             server.features.traffic.report(identity, TrafficReport("c", 200, {service: [new, old]}))

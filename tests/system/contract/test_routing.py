@@ -3,6 +3,8 @@
 import asyncio
 from pathlib import Path
 
+import pytest
+
 import waypost
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
@@ -13,6 +15,8 @@ from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost._server.config import ServerConfig
+
+pytestmark = pytest.mark.grants("operate")
 
 SHARES = {"1": 95.0, "2": 5.0}
 

@@ -27,7 +27,7 @@ def test_options_are_passed_on_in_the_form_of_the_file(monkeypatch: pytest.Monke
     def given(_: click.Command, options: dict[str, Any]) -> dict[str, Any]:
         return options
 
-    monkeypatch.setattr(install, "install", given)
+    monkeypatch.setattr("waypost._cli.serve.config.install", given)
     line = "--port 1 --install -v --tls-key key --limit a=1 --limit b=2 --with consul"
 
     assert serve.invoke(serve.make_context("serve", line.split())) == {

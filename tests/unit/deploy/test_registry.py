@@ -46,8 +46,7 @@ from waypost._protocol.native.configuration import ConfigurationRequest, Configu
 from waypost._supervisor.runs import Recorder
 from waypost.errors import Invalid, Rejected, Unavailable
 
-pytestmark = pytest.mark.virtual_time
-
+pytestmark = [pytest.mark.virtual_time, pytest.mark.grants("admin")]
 FIRST = """
 services."eu/api" = { min_instances = 2, run = { command = "a", calls = ["eu/db"] } }
 services."eu/db".run.command = "a"
@@ -346,6 +345,7 @@ async def test_access_that_stays_in_use_remains(
     ("versions", "remains"),
     [({"eu.migrate": ["2"]}, True), ({"eu.migrate": ["1"]}, False), ({}, True)],
 )
+@pytest.mark.open_registry("It reports runs without the job's token.")
 async def test_only_an_abandoned_failure_is_cleared(
     shop: _Shop, versions: dict[str, list[str]], remains: bool
 ) -> None:
@@ -370,6 +370,7 @@ async def test_run_whose_end_was_never_reported_is_cleared(shop: _Shop) -> None:
     assert not runs.get("eu/migrate")
 
 
+@pytest.mark.open_registry("It reports runs without the job's token.")
 async def test_failure_of_an_accepted_version_remains_during_its_next_run(shop: _Shop) -> None:
     await shop.deploy(FIRST)
     await shop.end_job("1", "has failed")
@@ -385,6 +386,7 @@ async def test_failure_of_an_accepted_version_remains_during_its_next_run(shop: 
     await recorder.end(0, "")
 
 
+@pytest.mark.open_registry("It reports runs without the job's token.")
 async def test_successful_job_keeps_its_records(shop: _Shop) -> None:
     await shop.deploy(FIRST)
     await shop.end_job("1", "")
@@ -589,6 +591,7 @@ async def test_abort_spares_other_and_completed_rollouts(
 
 
 @pytest.mark.parametrize("ids", [[], ["new"]])
+@pytest.mark.open_registry("Its operator and its providers would share one identity.")
 async def test_drained_instance_only_has_to_pass_its_checks(shop: _Shop, ids: list[str]) -> None:
     write = shop.server.registry.write_as_node
     await shop.drain_host()
@@ -603,6 +606,7 @@ async def test_drained_instance_only_has_to_pass_its_checks(shop: _Shop, ids: li
     assert (await shop.judge("2", *ids, "missing")).state == "unhealthy"
 
 
+@pytest.mark.open_registry("Its operator and its providers would share one identity.")
 async def test_drained_instance_is_probed(shop: _Shop, client: waypost.Registry) -> None:
     async def is_accepted() -> bool:
         return await shop.judge("2", "new") == DRAINED
@@ -617,6 +621,7 @@ async def test_drained_instance_is_probed(shop: _Shop, client: waypost.Registry)
     await wait_until(is_accepted)
 
 
+@pytest.mark.open_registry("Its operator and its providers would share one identity.")
 async def test_silent_drained_instance_is_unhealthy(shop: _Shop) -> None:
     await shop.drain_host()
     instance = waypost.Instance("eu/api", "new", "127.0.0.1", 1, version="2")
@@ -634,6 +639,7 @@ async def test_instance_that_drains_itself_is_unhealthy(shop: _Shop) -> None:
     assert (await shop.judge("2", "new")).state == "unhealthy"
 
 
+@pytest.mark.open_registry("Its operator and its providers would share one identity.")
 async def test_canary_is_judged_on_the_machine_that_is_not_drained(
     shop: _Shop, client: waypost.Registry
 ) -> None:
@@ -651,6 +657,7 @@ async def test_canary_is_judged_on_the_machine_that_is_not_drained(
     assert (await shop.judge("2", "drained")).state == "rejected"
 
 
+@pytest.mark.open_registry("Its operator and its providers would share one identity.")
 async def test_release_on_drained_machines_gets_the_calls_afterward(
     shop: _Shop, client: waypost.Registry
 ) -> None:
@@ -857,6 +864,7 @@ async def test_callers_are_the_other_identities_that_name_a_service(shop: _Shop)
 
 
 @pytest.mark.parametrize("is_rejected", [False, True])
+@pytest.mark.open_registry("It lists all identities.")
 async def test_removal_leaves_no_entry_and_no_rollout(
     shop: _Shop, client: waypost.Registry, is_rejected: bool
 ) -> None:

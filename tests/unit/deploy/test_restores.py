@@ -17,6 +17,8 @@ from waypost._protocol.native.applications import ApplicationRecord
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 
+pytestmark = pytest.mark.grants("admin")
+
 LATER = 10**13
 
 

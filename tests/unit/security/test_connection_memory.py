@@ -67,6 +67,7 @@ async def first_line(streams: list[Stream]) -> bytes:
     ],
     ids=["unfinished", "finished", "trailer"],
 )
+@pytest.mark.open_registry("A secured node answers a health probe before it checks the head.")
 async def test_too_many_headers_get_431(send: Send, request_bytes: bytes) -> None:
     async with running_server() as server:
         assert b" 431 " in await first_line([await send(server.http_address, request_bytes)])
@@ -102,6 +103,7 @@ async def test_trailers_are_not_headers(server: LocalServer, send: Send) -> None
     ],
     ids=["head", "body", "blocking query"],
 )
+@pytest.mark.open_registry("A secured node limits its clients by identity.")
 async def test_http_requests_count_for_their_sender(
     send: Send, monkeypatch: pytest.MonkeyPatch, request_bytes: bytes
 ) -> None:

@@ -27,7 +27,11 @@ from waypost._server.runtime.chunking import at_once
 from waypost.model import HEALTHS, Instance
 from waypost.testing._controller import FakeClock
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs("consul", "eureka", "nacos"),
+    pytest.mark.grants("admin"),
+]
 
 SERVICES = ("team/web", "team/web", "team/web", "db")
 NODES = ("n1", "10.0.0.1")

@@ -91,6 +91,7 @@ def facts(instance: Instance) -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.grants("operate")
 async def test_every_api_shows_the_facts(server: LocalServer, source: str) -> None:
     await write(server, *SOURCES[source])
 
@@ -109,6 +110,7 @@ async def test_every_api_shows_the_facts(server: LocalServer, source: str) -> No
 
 @pytest.mark.parametrize("api", ["consul", "nacos", "eureka"])
 @pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.grants("operate")
 async def test_write_back_keeps_the_facts(server: LocalServer, source: str, api: str) -> None:
     await write(server, *SOURCES[source])
     before, listed = stored(server), await read(server, api)
@@ -124,6 +126,7 @@ async def test_write_back_keeps_the_facts(server: LocalServer, source: str, api:
         assert after.meta.keys() & ALL_META == before.meta.keys() & ALL_META
 
 
+@pytest.mark.grants("operate")
 async def test_changed_field_wins_over_its_listed_copy(server: LocalServer) -> None:
     await write(server, *SOURCES["txn"])
     listed = await read(server, "consul")
@@ -265,6 +268,7 @@ async def test_catalog_has_the_version_tag_of_other_apis(
 
 
 @pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.grants("operate")
 async def test_overridden_weight_reaches_every_api(server: LocalServer, source: str) -> None:
     await write(server, *SOURCES[source])
     (instance,) = (await get(server, "/api/v1/services/web"))["instances"]

@@ -22,7 +22,11 @@ from waypost._server.api.rest.app import RestApi
 from waypost._server.runtime import scheduler
 from waypost._server.runtime.wakeups import wakeups
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs("consul", "eureka", "nacos"),
+    pytest.mark.open_registry("Its requests and budgets are those of an open registry."),
+]
 
 
 FEW, MANY = 100, 6_400

@@ -22,7 +22,11 @@ from waypost._server.registry.sessions.leases import API_RESPONSE_NS
 from waypost.model import Instance
 from waypost.testing._controller import FakeClock
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos", "xds")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.needs("consul", "eureka", "nacos", "xds"),
+    pytest.mark.open_registry("A secured node keeps a bounded list of its clients' needs."),
+]
 
 LEAK_MIN = ROUNDS // 2
 

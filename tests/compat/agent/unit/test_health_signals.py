@@ -28,6 +28,7 @@ async def readiness_of(agent: RunningAgent) -> tuple[int, str]:
     return response.status_code, response.text
 
 
+@pytest.mark.grants("operate")
 async def test_dead_agents_are_an_error_and_later_a_warning(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

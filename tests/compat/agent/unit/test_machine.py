@@ -96,6 +96,7 @@ async def test_script_check_is_refused(server: LocalServer) -> None:
     assert "never runs a script" in error
 
 
+@pytest.mark.grants("operate")
 async def test_silent_machine_loses_its_services_and_locks(server: LocalServer) -> None:
     node = server.native_address
     async with relay_to(node) as relay, running(relay.address) as agent:

@@ -81,6 +81,7 @@ async def test_id_survives_a_restart(server: LocalServer, tmp_path: Path) -> Non
     assert ids[0] == ids[1] != ids[2]
 
 
+@pytest.mark.grants("operate")
 async def test_new_machine_does_not_revive_its_predecessor(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +202,7 @@ async def test_published_id_cannot_lock_a_machine_out(server: LocalServer, tmp_p
 
 
 @pytest.mark.parametrize("name", ["m1", "m2"])
+@pytest.mark.open_registry("It depends on the exact entries of the log.")
 async def test_restore_brings_back_no_second_copy(
     server: LocalServer, relay: Relay, tmp_path: Path, name: str
 ) -> None:
@@ -229,6 +231,7 @@ async def test_restore_brings_back_no_second_copy(
         assert instances(after) == [(f"web@{name}", "127.0.0.1", "passing")]
 
 
+@pytest.mark.grants("admin")
 async def test_agent_leaves_for_good(server: LocalServer, tmp_path: Path) -> None:
     async with running(server.native_address, data_dir=tmp_path) as agent:
         await agent.register("web")
@@ -245,6 +248,7 @@ async def test_agent_leaves_for_good(server: LocalServer, tmp_path: Path) -> Non
         assert instances(server) == []
 
 
+@pytest.mark.grants("admin")
 async def test_leave_waits_for_a_registration_in_progress(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,6 +278,7 @@ async def test_leave_waits_for_a_registration_in_progress(
     assert instances(server) == []
 
 
+@pytest.mark.grants("admin")
 async def test_blocked_transaction_does_not_prevent_leaving(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -339,6 +344,7 @@ async def test_machine_that_returns_during_its_removal_loses_nothing(
         await wait_until(lambda: len(instances(server)) == 2, "the service is registered again")
 
 
+@pytest.mark.grants("admin")
 async def test_running_agent_returns_after_force_leave(server: LocalServer) -> None:
     async with running(server.native_address) as agent:
         await agent.register("web")
@@ -348,6 +354,7 @@ async def test_running_agent_returns_after_force_leave(server: LocalServer) -> N
         await wait_until(lambda: instances(server), "the agent has registered the service again")
 
 
+@pytest.mark.grants("admin")
 async def test_listing_after_a_force_leave_does_not_erase_the_journal(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

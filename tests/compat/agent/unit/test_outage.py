@@ -116,6 +116,7 @@ async def test_changes_are_sent_after_the_outage(
     assert (services(server), await statuses(server)) == (["new"], {"service:new": "passing"})
 
 
+@pytest.mark.grants("operate")
 async def test_everything_is_registered_again_after_data_loss(
     relay: Relay, agent: RunningAgent
 ) -> None:
@@ -194,6 +195,7 @@ async def test_damaged_data_directory_stops_the_agent(server: LocalServer, tmp_p
 
 
 @pytest.mark.usefixtures("no_hold")
+@pytest.mark.open_registry("It sends tokens that do not exist.")
 async def test_last_change_during_an_outage_wins(
     server: LocalServer, relay: Relay, agent: RunningAgent
 ) -> None:
@@ -238,6 +240,7 @@ async def test_growing_registration_counts_toward_the_journal_limit(
         await agent.register("web", 429, Meta={"key": "x" * 500})
 
 
+@pytest.mark.open_registry("It sends tokens that do not exist.")
 async def test_rotated_tokens_do_not_fill_the_journal(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,6 +251,7 @@ async def test_rotated_tokens_do_not_fill_the_journal(
             await agent.put("agent/check/pass/service:web", token=f"token-{number}")
 
 
+@pytest.mark.grants("operate")
 async def test_restored_backup_does_not_undo_removals(relay: Relay, agent: RunningAgent) -> None:
     async def fill(target: RunningAgent) -> None:
         await target.register("kept")

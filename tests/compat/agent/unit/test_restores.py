@@ -16,6 +16,7 @@ from waypost.model import Instance
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
+@pytest.mark.grants("admin")
 async def test_agent_keeps_its_answers_and_confirms_its_instances(
     server: LocalServer, tmp_path: Path
 ) -> None:

@@ -141,6 +141,7 @@ async def test_node_is_listed_while_it_has_services(server: LocalServer) -> None
     assert [each["Node"] for each in nodes] == ["local"]
 
 
+@pytest.mark.grants("operate")
 async def test_node_with_only_a_check_is_listed(server: LocalServer) -> None:
     check = {"Name": "disk", "TTL": "1h", "Status": "passing"}
     await server.request("/v1/agent/check/register", method="PUT", json=check, headers=ON_WEB_1)

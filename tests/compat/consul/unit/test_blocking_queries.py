@@ -54,6 +54,7 @@ async def test_missing_service_query_wakes_on_registration(
 
 
 @pytest.mark.slow
+@pytest.mark.grants("operate")
 async def test_missing_resource_query_wakes_on_creation_and_deletion(
     server: LocalServer,
 ) -> None:
@@ -89,6 +90,7 @@ async def test_missing_resource_query_wakes_on_creation_and_deletion(
 
 
 @pytest.mark.slow
+@pytest.mark.grants("operate")
 async def test_ended_session_wakes_session_queries(
     server: LocalServer,
 ) -> None:
@@ -227,6 +229,7 @@ async def test_service_list_wakes_only_for_services_and_tags(server: LocalServer
     assert "new" not in (await task).json()
 
 
+@pytest.mark.grants("operate")
 async def test_node_list_wakes_only_for_nodes(server: LocalServer) -> None:
     await server.register("web", "w-1", host="10.0.0.1")
     path = "/v1/catalog/nodes"

@@ -28,6 +28,7 @@ async def check_with(server: LocalServer, check_id: str, status: str, output: st
 
 
 @pytest.mark.parametrize("service_id", ["web", ""], ids=["service", "node"])
+@pytest.mark.grants("operate")
 async def test_service_with_a_critical_check_is_never_published_as_passing(
     server: LocalServer, service_id: str
 ) -> None:
@@ -79,6 +80,7 @@ async def test_http_and_tcp_checks_are_probed(server: LocalServer) -> None:
     await check_with(server, "none", "critical", "404")
 
 
+@pytest.mark.grants("operate")
 async def test_alias_check_mirrors_its_service(server: LocalServer) -> None:
     web = {"Name": "web", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}}
     await server.request(REGISTER, method="PUT", json=web)
@@ -103,6 +105,7 @@ SCRIPT = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+@pytest.mark.open_registry("A secured node takes scripts only on its Unix socket.")
 async def test_script_check_runs_if_scripts_are_enabled(server: LocalServer) -> None:
     await server.request(REGISTER, method="PUT", json=SCRIPT)
 
@@ -115,6 +118,7 @@ async def test_script_check_runs_if_scripts_are_enabled(server: LocalServer) -> 
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+@pytest.mark.open_registry("A secured node takes scripts only on its Unix socket.")
 async def test_invalid_script_check_is_rejected(server: LocalServer) -> None:
     for check, message in (
         ({"Args": ["true"]}, "Interval must be > 0"),
@@ -227,6 +231,7 @@ async def test_reregistered_check_keeps_its_status(server: LocalServer) -> None:
         await server.request("/v1/agent/service/deregister/web", method="PUT")
 
 
+@pytest.mark.grants("operate")
 async def test_shared_check_id_moves_to_the_last_service(
     server: LocalServer,
 ) -> None:
@@ -244,6 +249,7 @@ async def test_shared_check_id_moves_to_the_last_service(
     assert (shown["ServiceID"], shown["Status"]) == ("", "passing")
 
 
+@pytest.mark.grants("operate")
 async def test_catalog_check_id_is_unique_per_node(server: LocalServer) -> None:
     node = {"Node": "m1", "Address": "10.0.0.1"}
     alive = {"CheckID": "alive", "Name": "alive", "Status": "critical"}

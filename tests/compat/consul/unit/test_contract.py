@@ -4,6 +4,8 @@ import uuid
 from types import SimpleNamespace
 from typing import Any, cast
 
+import pytest
+
 from tests.support.nodes import LocalServer
 from waypost._compat.consul.call import read_headers
 from waypost._server.registry.views.interface import ReadView
@@ -280,6 +282,7 @@ async def test_health_by_node_service_and_state(server: LocalServer) -> None:
     assert await read(server, "/v1/health/state/fine") == []
 
 
+@pytest.mark.grants("operate")
 async def test_agent_checks_cover_services_and_the_node(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
     await put(server, "/v1/agent/check/register", {"Name": "disk", "TTL": "1m", "Notes": "space"})
@@ -329,6 +332,7 @@ async def test_several_checks_are_numbered(server: LocalServer) -> None:
     assert set((await server.request("/v1/agent/checks")).json()) == {"only"}
 
 
+@pytest.mark.grants("operate")
 async def test_maintenance_of_a_service_and_of_the_node(server: LocalServer) -> None:
     await put(server, "/v1/agent/service/register", WEB)
 
@@ -389,6 +393,7 @@ async def test_agent_self_has_the_feature_fields_for_nomad(server: LocalServer) 
     assert shown["DebugConfig"] == {"ConnectEnabled": False, "GRPCPort": -1, "GRPCTLSPort": -1}
 
 
+@pytest.mark.grants("operate")
 async def test_catalog_register_accepts_node_service_and_checks(server: LocalServer) -> None:
     node_id = "40e4a748-2192-161a-0510-9bf59fe950b5"
     body = {

@@ -17,6 +17,7 @@ def portable_fields(shown: dict[str, object]) -> dict[str, object]:
     return {name: value for name, value in shown.items() if name not in INDEXES}
 
 
+@pytest.mark.grants("operate")
 async def test_catalog_can_be_copied_from_health_service(server: LocalServer) -> None:
     check = {"TTL": "60s", "Status": "passing"}
     ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "admin", "Port": 81}]
@@ -47,6 +48,7 @@ async def test_catalog_can_be_copied_from_health_service(server: LocalServer) ->
         ]
 
 
+@pytest.mark.grants("operate")
 async def test_catalog_check_keeps_its_definition(server: LocalServer) -> None:
     headers = {"Accept": ["a", "b"]}
     definition = {
@@ -183,6 +185,7 @@ async def test_agent_health_of_an_unknown_service_is_critical_json(server: Local
     assert (await server.request("/v1/agent/health/service/name/missing", 404)).json() == []
 
 
+@pytest.mark.grants("operate")
 async def test_datacenter_name_is_configurable() -> None:
     async with running_server(datacenter="eu1") as server:
         await put(server, REGISTER, {"Name": "web", "Port": 80})

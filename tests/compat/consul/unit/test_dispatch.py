@@ -23,6 +23,7 @@ async def test_unknown_path_gets_404_in_plain_text(server: LocalServer) -> None:
     assert response.headers["content-type"].startswith("text/plain")
 
 
+@pytest.mark.grants("admin")
 async def test_unsupported_endpoint_explains_why(server: LocalServer) -> None:
     assert (await server.request("/v1/acl/tokens", 401)).text == "ACL support disabled"
     assert (

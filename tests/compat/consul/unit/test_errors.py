@@ -92,6 +92,7 @@ async def test_cached_read_reports_its_age(server: LocalServer) -> None:
     assert (response.headers["x-cache"], response.headers["age"]) == ("HIT", "0")
 
 
+@pytest.mark.grants("operate")
 async def test_ttl_update_of_a_probed_check_is_rejected(server: LocalServer) -> None:
     check = {"Name": "x", "TCP": "127.0.0.1:1", "Interval": "1h"}
     await server.request(CHECK, method="PUT", json=check)
@@ -101,6 +102,7 @@ async def test_ttl_update_of_a_probed_check_is_rejected(server: LocalServer) -> 
     assert response.text == 'CheckID "x" does not have associated TTL'
 
 
+@pytest.mark.open_registry("It sends tokens that do not exist.")
 async def test_open_registry_accepts_a_token_in_any_position(server: LocalServer) -> None:
     for options in (
         {"headers": {"x-consul-token": "t"}},

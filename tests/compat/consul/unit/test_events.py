@@ -2,6 +2,8 @@
 
 import uuid
 
+import pytest
+
 from tests.support.nodes import LocalServer
 from waypost._protocol.native.commands import FireEvent
 from waypost._server.catalog.tables.events import EVENTS_MAX
@@ -12,6 +14,7 @@ async def fire(server: LocalServer, name: str, payload: bytes = b"") -> int:
     return server.registry.unfiltered.revision
 
 
+@pytest.mark.grants("operate")
 async def test_event_has_the_fields_of_consul(server: LocalServer) -> None:
     fired = await server.request(
         "/v1/event/fire/deploy?node=n&service=web&tag=v1", method="PUT", content=b"1609030"
@@ -32,6 +35,7 @@ async def test_event_has_the_fields_of_consul(server: LocalServer) -> None:
     assert (await server.request("/v1/event/list")).json() == [{**shown, "LTime": 1}]
 
 
+@pytest.mark.grants("operate")
 async def test_event_list_can_be_filtered_by_name(server: LocalServer) -> None:
     empty = await server.request("/v1/event/list")
     assert empty.json() == []
@@ -51,6 +55,7 @@ async def test_event_list_can_be_filtered_by_name(server: LocalServer) -> None:
     ]
 
 
+@pytest.mark.grants("operate")
 async def test_blocking_query_wakes_only_for_its_event_name(server: LocalServer) -> None:
     await fire(server, "a")
     index = int((await server.request("/v1/event/list?name=a")).headers["x-consul-index"])
@@ -70,6 +75,7 @@ async def test_event_needs_a_name_and_a_small_payload(server: LocalServer) -> No
     assert "the limit is 512" in too_large.text
 
 
+@pytest.mark.grants("operate")
 async def test_evicted_event_still_ends_a_blocking_query(
     server: LocalServer,
 ) -> None:

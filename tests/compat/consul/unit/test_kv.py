@@ -168,6 +168,7 @@ async def test_value_over_512_kib_gets_413(server: LocalServer) -> None:
     await server.request("/v1/kv/k", 413, method="PUT", content=bytes(3 << 20))
 
 
+@pytest.mark.grants("admin")
 async def test_total_size_of_keys_is_limited(server: LocalServer) -> None:
     node = server.node
     await put(server, "old", bytes(2_000))

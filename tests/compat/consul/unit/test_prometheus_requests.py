@@ -8,14 +8,17 @@ the status of their checks.
 import asyncio
 from typing import Any
 
+import pytest
+
 from tests.compat.consul.unit.blocking import waits_of
+from tests.support.access import CLIENT_TOKEN
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 
 HEADERS = {
     "accept-encoding": "gzip",
     "user-agent": "Prometheus/3.0.0",
-    "x-consul-token": "secret",
+    "x-consul-token": CLIENT_TOKEN,
 }
 SERVICES = "/v1/catalog/services?node-meta=rack%3Ar1&stale=&wait=120000ms"
 ALL_SERVICES = "/v1/catalog/services?stale=&wait=120000ms"
@@ -73,6 +76,7 @@ async def test_instances_have_the_fields_for_labels(server: LocalServer) -> None
     assert later > index
 
 
+@pytest.mark.grants("operate")
 async def test_node_meta_and_filter_select_services(server: LocalServer) -> None:
     for name, rack in (("web", "r1"), ("db", "r2")):
         body = {

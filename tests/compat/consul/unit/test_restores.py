@@ -39,6 +39,7 @@ async def lock(server: LocalServer, key: str) -> int:
 
 
 @pytest.mark.parametrize("way", ["restore", "recover"])
+@pytest.mark.grants("admin")
 async def test_late_client_sees_only_higher_indexes(tmp_path: Path, way: str) -> None:
     data = tmp_path / "data"
     config = NodeConfig(data_dir=str(data))

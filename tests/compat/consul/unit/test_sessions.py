@@ -78,6 +78,7 @@ async def test_session_ends_when_its_check_fails(server: LocalServer) -> None:
     assert "'service:web'" in refused.text
 
 
+@pytest.mark.grants("operate")
 async def test_session_needs_a_registered_node(server: LocalServer) -> None:
     refused = await server.request("/v1/session/create", 500, method="PUT", json={"Node": "far"})
     assert refused.text == "Missing node registration"

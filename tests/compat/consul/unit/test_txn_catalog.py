@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 
+pytestmark = pytest.mark.grants("operate")
+
 
 def node(verb: str, name: str, **fields: object) -> dict[str, Any]:
     return {"Node": {"Verb": verb, "Node": {"Node": name, **fields}}}

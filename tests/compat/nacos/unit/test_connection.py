@@ -33,6 +33,7 @@ async def test_grpcio_client_gets_responses_and_error_codes(nacos: NacosHarness)
     await asyncio.to_thread(request)
 
 
+@pytest.mark.open_registry("It sends tokens that do not exist.")
 async def test_every_corrupted_request_gets_a_response(nacos: NacosHarness):
     peer, rng = await nacos.connect(), Random(1)
     host = {"ip": "::1", "port": 80, "weight": 1e3, "metadata": {"k": "v"}, "clusterName": "c"}

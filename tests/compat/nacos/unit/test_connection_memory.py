@@ -35,7 +35,7 @@ async def test_stalled_nacos_clients_are_disconnected(monkeypatch: pytest.Monkey
             query = framed(payload("ConfigQueryRequest", {"dataId": "big"}))
             peer.send(peer.open(UNARY), query, ends=True)
 
-        await wait_until(
-            lambda: len(server.registry.connection_tracker.present) == 1,
+        await wait_until(  # A connection has an entry of its own, and one for its identity.
+            lambda: len(server.registry.connection_tracker.present) == 2,
             "only one connection remains",
         )

@@ -129,6 +129,7 @@ async def test_later_changes_do_not_delay_a_confirmation(server: LocalServer) ->
         assert task.result() == (1, 0)
 
 
+@pytest.mark.open_registry("A secured node names a caller by its identity.")
 async def test_client_is_a_consumer_until_it_leaves(server: LocalServer) -> None:
     async with connect(server, "web"):
         assert consumers(server) == [("frontend", "web")]
@@ -148,6 +149,7 @@ async def test_stream_that_ends_during_a_drain_fails_it_only_after_silence(
     assert await task == (1, int(is_silent))
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_denied_client_is_logged_and_delays_no_drain(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,6 +164,7 @@ async def test_denied_client_is_logged_and_delays_no_drain(
         assert await drain(server, service="pay") == (0, 0)
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_grant_of_a_subscription_is_in_use(server: LocalServer) -> None:
     await secure(server)
     async with connect(server, "web", identity="shop"):
@@ -169,6 +172,7 @@ async def test_grant_of_a_subscription_is_in_use(server: LocalServer) -> None:
             await server.features.identities.handle(AccessRequest("allow", "shop", replaces=True))
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_disconnected_client_fails_only_the_running_drain(server: LocalServer) -> None:
     await secure(server)
     async with connect(server, "web", identity="shop"):

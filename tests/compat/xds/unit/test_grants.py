@@ -62,6 +62,7 @@ def code_of(stream: Stream) -> grpc.StatusCode:
     [("authorization", f"Bearer {token_for('web')}"), ("x-consul-token", token_for("web"))],
     ids=["bearer", "consul"],
 )
+@pytest.mark.open_registry("It secures the registry by itself.")
 def test_client_sees_only_the_services_of_its_grants(
     registry: Registry, metadata: tuple[str, str]
 ) -> None:
@@ -86,6 +87,7 @@ def test_client_sees_only_the_services_of_its_grants(
     assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 def test_expired_token_is_reported_as_expired(registry: Registry) -> None:
     allow(registry, "ann", Grants(admin=True))
     allow(registry, "web", Grants(resolve=("pay",)))
@@ -104,6 +106,7 @@ def clusters(response: Any) -> list[str]:
     return [cluster_pb2.Cluster.FromString(each.value).name for each in response.resources]
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 def test_missing_or_unknown_token_is_unauthenticated(registry: Registry) -> None:
     registry.register("orders", "o-1")
     allow(registry, "ann", Grants(admin=True))
@@ -120,6 +123,7 @@ def test_missing_or_unknown_token_is_unauthenticated(registry: Registry) -> None
         assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 def test_new_grants_apply_to_an_open_stream(registry: Registry) -> None:
     registry.register("orders", "o-1", 81)
     allow(registry, "ann", Grants(admin=True))

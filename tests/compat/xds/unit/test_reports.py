@@ -230,6 +230,7 @@ async def test_attempts_that_reached_no_known_instance_are_ignored(node: Node) -
     assert not report.services
 
 
+@pytest.mark.open_registry("A secured node names a caller by its identity.")
 async def test_load_report_is_counted_by_version_while_the_stream_is_open(node: Node) -> None:
     stream = node.open(LOAD_REPORTS)
     localities = [locality("1", 9), locality("2", 3, 2), locality("2", 1, site="east")]

@@ -353,6 +353,7 @@ async def test_hook_registers_reports_and_rejects_by_its_full_name(cluster: Clus
     await wait_until(lambda: "dev/ratings" in cluster.node.features.traffic.store.services)
 
 
+@pytest.mark.open_registry("A secured node names a caller by its identity.")
 async def test_consumer_reports_its_full_name(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST_SERVICE", "web")
     async with (

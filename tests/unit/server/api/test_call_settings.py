@@ -20,6 +20,8 @@ from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.features.diagnostics.history import NOW_MS
 from waypost.errors import Invalid
 
+pytestmark = pytest.mark.open_registry("These tests apply files without an identity.")
+
 ONCE = CallSettings(max_attempts=1, wait_ms=0)
 
 

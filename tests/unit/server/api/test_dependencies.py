@@ -27,6 +27,7 @@ async def edges(harness: TrafficHarness, query: str = "", token: str = "") -> li
     return [(each["consumer"], each["service"]) for each in graph["dependencies"]]
 
 
+@pytest.mark.grants("operate")
 async def test_edge_begins_with_the_first_report_and_outlasts_its_figures() -> None:
     async with traffic_harness() as harness:
         await asyncio.sleep(1)  # The period of a report must not precede the node's first slot.
@@ -48,6 +49,7 @@ async def test_edge_begins_with_the_first_report_and_outlasts_its_figures() -> N
         assert await edges(harness) == []
 
 
+@pytest.mark.grants("operate")
 async def test_graph_has_every_consumer_that_the_service_lists() -> None:
     async with traffic_harness() as harness:
         await asyncio.sleep(1)

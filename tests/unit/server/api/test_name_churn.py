@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 ROUNDS = 20
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_usage_counters_of_revoked_identities_are_freed() -> None:
     async with running_server() as server:
         tracker = server.registry.connection_tracker

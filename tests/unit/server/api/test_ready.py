@@ -40,6 +40,7 @@ async def test_only_matching_instances_count(server: LocalServer) -> None:
     await server.request(f"{PATH}?version=", 400)
 
 
+@pytest.mark.grants("operate")
 async def test_version_that_starts_alone_gets_a_warning(server: LocalServer) -> None:
     await server.register("orders", "a", version="1")
     request = ReadyRequest("orders", "1")

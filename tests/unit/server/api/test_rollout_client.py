@@ -15,6 +15,8 @@ from waypost._protocol.access.identities import Grants
 from waypost._server.features.traffic import routing
 from waypost.errors import Invalid, Unavailable, UnknownRollout
 
+pytestmark = pytest.mark.grants("operate")
+
 
 @pytest.fixture
 async def registry(

@@ -37,6 +37,7 @@ async def fill(server: LocalServer) -> None:
     await server.registry.write([PutKey("/web/Mode", b"hunter2"), PutKey("test/web/mode", b"")])
 
 
+@pytest.mark.grants("operate", "keys")
 async def test_search_finds_names_addresses_and_tags_but_no_values(server: LocalServer) -> None:
     await fill(server)
     expected = {
@@ -57,6 +58,7 @@ async def test_search_finds_names_addresses_and_tags_but_no_values(server: Local
     assert {text: await found(server, text) for text in expected} == expected
 
 
+@pytest.mark.grants("operate", "keys")
 async def test_search_keeps_to_the_selected_namespace(server: LocalServer) -> None:
     await fill(server)
     assert await found(server, "", namespace="test") == ["test/web", "front-2", "test:web/mode"]

@@ -37,6 +37,7 @@ async def connect(server: LocalServer) -> Peer:
     return peer
 
 
+@pytest.mark.grants("operate")
 async def test_split_is_set_read_listed_and_removed(server: LocalServer) -> None:
     body = {"shares": SHARES}
     done = (await server.request(SPLIT, method="PUT", json=body)).json()
@@ -162,6 +163,7 @@ async def test_rules_are_sent_only_to_watchers_that_opt_in(server: LocalServer) 
     new.close()
 
 
+@pytest.mark.grants("operate")
 async def test_client_cannot_write_or_displace_a_rollout(server: LocalServer) -> None:
     revision = await write_rule(server, "orders", canary_rule("2", state="paused"))
     peer = await connect(server)
@@ -178,6 +180,7 @@ async def test_client_cannot_write_or_displace_a_rollout(server: LocalServer) ->
 
 
 @pytest.mark.needs("consul")
+@pytest.mark.grants("operate")
 async def test_rule_change_ends_a_blocking_query(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     path, watches = "/v1/health/service/orders", server.node.observers.watches
@@ -191,6 +194,7 @@ async def test_rule_change_ends_a_blocking_query(server: LocalServer) -> None:
     assert (await blocked).headers["x-consul-index"] == str(revision)
 
 
+@pytest.mark.grants("operate")
 async def test_rule_without_instances_is_not_a_missing_service(
     server: LocalServer,
 ) -> None:
@@ -200,6 +204,7 @@ async def test_rule_without_instances_is_not_a_missing_service(
 
 
 @pytest.mark.parametrize("service", ["trouble", "unready_reason"])
+@pytest.mark.grants("operate")
 async def test_overview_keeps_a_name_that_resembles_a_field(
     server: LocalServer, service: str
 ) -> None:

@@ -62,6 +62,7 @@ async def test_large_service_resolves_like_a_small_one(server: LocalServer) -> N
         ),
     ],
 )
+@pytest.mark.grants("operate")
 async def test_no_operation_stalls_the_loop(shape: str, count: int, only: str) -> None:
     longest = await stalls(shape, count, longest_stall_steps, only)
 

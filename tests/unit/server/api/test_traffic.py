@@ -86,6 +86,7 @@ async def described(address: str, service: str) -> str:
     return " ".join(text.getvalue().split())
 
 
+@pytest.mark.grants("operate")
 async def test_rollout_counts_only_the_calls_that_began_after_it() -> None:
     async with traffic_harness() as harness, AsyncExitStack() as stack:
         harness.traffic.shortest_s = 600
@@ -120,6 +121,7 @@ async def test_rollout_counts_only_the_calls_that_began_after_it() -> None:
         assert status.new.errors + status.old.errors == 0
 
 
+@pytest.mark.open_registry("A secured node names a caller by its identity.")
 async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST_SERVICE", "shop")
     async with (
@@ -164,6 +166,7 @@ async def test_calls_appear_in_every_view(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.virtual_time
+@pytest.mark.grants("operate")
 async def test_views_say_why_calls_fail_and_who_reports_them() -> None:
     async with traffic_harness() as harness:
         await harness.server.register("silent", "s-1", host="127.1.0.1")

@@ -1,9 +1,10 @@
 """Enforce authentication on a running node, with tokens that are derived from names."""
 
+from tests.support.access import dismiss_test
 from tests.support.nodes import LocalServer
 from waypost._protocol.access.identities import Grants, sha256_of, token_of
 from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, principal_of
 
 
 def token_for(name: str) -> str:
@@ -25,6 +26,8 @@ async def enforce(server: LocalServer, grants: dict[str, Grants] | None = None) 
     """
     if grants is None:
         grants = {"orders": Grants(register=("orders",), resolve=("*",))}
+    dismiss_test(server.node)
+    PRINCIPAL.set(OperatorPrincipal(server.node.writes))
     handle = server.features.identities.handle
     for name, each in {"ann": Grants(admin=True), **grants}.items():
         await handle(AccessRequest("allow", name, each, sha256_of(token_for(name))))

@@ -132,6 +132,7 @@ async def test_secure_node_refuses_to_serve_an_open_cluster(tmp_path: Path) -> N
 
 
 @pytest.mark.virtual_time
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_secure_node_refuses_an_open_data_directory(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.launch("a", initial_cluster={})
@@ -146,6 +147,7 @@ async def test_secure_node_refuses_an_open_data_directory(tmp_path: Path) -> Non
 
 
 @pytest.mark.virtual_time
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_requests_are_rejected_until_the_registry_is_secured(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.launch("a", initial_cluster={})

@@ -69,6 +69,7 @@ def set_format(directory: Path, number: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.open_registry("It depends on the exact entries of the log.")
 async def test_frozen_directory_keeps_its_data_and_accepts_writes(directory: Path) -> None:
     assert await open_and_write(directory) == (13, BILLING)
     assert await open_and_write(directory) == (14, [*BILLING, "b-9"])
@@ -90,6 +91,7 @@ def test_frozen_directory_can_be_inspected(sample: Path, expected: tuple[int, ..
     assert (contents.revision, contents.instances, contents.keys, contents.nodes) == expected
 
 
+@pytest.mark.open_registry("It depends on the exact entries of the log.")
 async def test_damaged_identity_can_be_recreated(directory: Path) -> None:
     (directory / "identity.json").write_text("{")
     with pytest.raises(CorruptData, match=rf'"format": {FORMAT}, .*snapshot inspect'):

@@ -97,6 +97,7 @@ async def test_only_an_admin_reads_or_writes_a_record(
     assert not server.node.catalog.applications
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_anonymous_client_is_denied_once_there_is_an_admin() -> None:
     async with running_server() as server:
         await write_application(server.native_address, SHOP, 0, [])
@@ -140,6 +141,7 @@ async def test_largest_lists_are_accepted(server: LocalServer) -> None:
         PutApplication(SHOP, 0, (replace(API_ON_M1, machine=""),)),
     ],
 )
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_node_refuses_a_malformed_write(command: PutApplication) -> None:
     async with running_server() as server:
         with pytest.raises(Invalid):
@@ -183,6 +185,7 @@ async def test_audit_log_omits_the_record_and_its_rewrites(server: LocalServer) 
     ]
 
 
+@pytest.mark.grants("admin")
 async def test_restored_programs_are_alive_for_10_s(tmp_path: Path) -> None:
     async with running_server(NodeConfig(data_dir=str(tmp_path / "old"))) as server:
         await write_application(server.native_address, SHOP, 0, [])

@@ -55,6 +55,7 @@ def test_failed_entry_names_only_the_failed_command(monkeypatch: pytest.MonkeyPa
     assert names_of([author, command]) == {"operator", "127.0.0.7", "PutKey", "PutKey:b"}
 
 
+@pytest.mark.open_registry("It depends on the exact entries of the log.")
 async def test_recovery_discards_the_whole_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

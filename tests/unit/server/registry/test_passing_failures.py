@@ -41,6 +41,7 @@ def test_entry_is_not_blamed_for_a_lack_of_memory(
         apply_entry(Catalog(), 1, LogBatch(1, [[*author, PutKey("a", b"")]]))
 
 
+@pytest.mark.open_registry("It depends on the exact entries of the log.")
 async def test_node_without_memory_applies_the_entry_after_a_restart(tmp_path: Path) -> None:
     config = NodeConfig(data_dir=str(tmp_path))
     async with running_server(config) as server:

@@ -121,6 +121,7 @@ async def test_unconfirmed_instances_leave_beside_a_heard_one(server: LocalServe
     await wait_until(lambda: len(records(server)) == 1, "the leases expire")
 
 
+@pytest.mark.open_registry("It depends on the exact entries of the log.")
 async def test_node_accepts_no_write_before_the_mark(server: LocalServer) -> None:
     server.node.restore.begin("restored")
 
@@ -151,6 +152,7 @@ async def test_expired_unconfirmed_instance_stays_behind_other_versions(
         assert await is_removed()
 
 
+@pytest.mark.grants("admin")
 async def test_consumers_and_sites_keep_the_instances_that_they_knew(
     server: LocalServer,
     network: SiteNetwork,
@@ -189,6 +191,7 @@ async def test_consumers_and_sites_keep_the_instances_that_they_knew(
     )
 
 
+@pytest.mark.grants("admin")
 async def test_link_does_not_bring_back_an_instance_that_left_while_it_was_down(
     server: LocalServer, network: SiteNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -213,6 +216,7 @@ async def test_link_does_not_bring_back_an_instance_that_left_while_it_was_down(
     assert site.catalog.service("orders") is None
 
 
+@pytest.mark.grants("admin")
 async def test_new_consumers_prefer_their_disk_cache_to_the_backup(
     server: LocalServer, network: SiteNetwork
 ) -> None:

@@ -34,6 +34,7 @@ OTHERS = [
 ]
 
 
+@pytest.mark.open_registry("A secured node hides namespaces from DNS.")
 async def test_every_name_above_an_existing_one_exists() -> None:
     async with running_dns() as dns:
         for name in ("acme.pay.service", "pay", "internal.node"):  # This fills the cache.

@@ -188,6 +188,7 @@ async def test_reading_pauses_while_the_client_does_not_read() -> None:
     client.connection_lost(None)
 
 
+@pytest.mark.open_registry("A secured node hides namespaces from DNS.")
 async def test_node_and_reverse_lookups_follow_the_catalog() -> None:
     async with running_dns() as dns:
         await dns.register("web", "a", "10.0.0.1", node="Rack-1")

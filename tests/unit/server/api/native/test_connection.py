@@ -231,8 +231,8 @@ async def test_read_queued_behind_writes_sees_their_results(native: NativeHarnes
         ),
         encode_frame(wire.RESOLVE, 9, wire.encode(wire.Resolve("orders"))),
     )
-    await wait_until(
-        lambda: native.node.replica.waiting_commands == writes, "all writes are queued"
+    await wait_until(  # Each write begins with a command that names its identity.
+        lambda: native.node.replica.waiting_commands == 2 * writes, "all writes are queued"
     )
     native.gate.release()
 

@@ -95,6 +95,7 @@ async def test_malformed_hello_may_be_retried(native: NativeHarness) -> None:
 # Bodies
 
 
+@pytest.mark.grants("admin")
 async def test_unknown_frame_kind_gets_a_fault_and_keeps_connection(
     native: NativeHarness,
 ) -> None:
@@ -108,6 +109,7 @@ async def test_unknown_frame_kind_gets_a_fault_and_keeps_connection(
     assert not (await peer.resolve("orders")).known
 
 
+@pytest.mark.grants("admin")
 async def test_response_frame_sent_as_request_is_rejected(native: NativeHarness) -> None:
     peer = await native.connect()
 
@@ -172,6 +174,7 @@ async def test_deeply_nested_body_is_rejected(
     await peer.register("orders", "o-1")
 
 
+@pytest.mark.open_registry("It depends on the exact entries of the log.")
 async def test_unknown_fields_do_not_reach_the_log(native: NativeHarness) -> None:
     peer = await native.connect()
     deep = b"\x91" * 500 + b"\xc0"

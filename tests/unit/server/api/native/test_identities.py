@@ -16,6 +16,8 @@ from waypost._protocol.native.commands import Deregister, Register, SetHealth
 from waypost.errors import Denied, Rejected, Unauthenticated
 from waypost.model import Instance
 
+pytestmark = pytest.mark.open_registry("These tests secure the registry by themselves.")
+
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 PAY_ONLY = Grants(resolve=("pay",), register=("pay",))
 

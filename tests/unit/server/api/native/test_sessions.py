@@ -231,11 +231,11 @@ async def test_moved_session_is_reported_after_a_bulk_registration(
     await peer.receive(wire.OUTCOMES, peer.request(wire.WRITE, batch))
     await peer.attach("s")
 
-    await native.features.registry.write([Attach("s", "another-node", 9_000, 2_000)])
+    await native.features.registry.write([Attach("by:client:s", "another-node", 9_000, 2_000)])
     await native.advance(1)
 
     assert wire.decode_text(await peer.receive(wire.MOVED, 0)) == "s"
-    assert native.node.sessions.find("s") is None
+    assert native.node.sessions.find("by:client:s") is None
 
 
 async def test_superseded_session_is_notified_and_cannot_write(
@@ -256,7 +256,7 @@ async def test_superseded_session_is_notified_and_cannot_write(
     await wait_until(lambda: native.node.clients.connections == 1, "the old connection is closed")
     await native.advance(8)
     record = native.record("orders", "o-1")
-    assert (record.health, record.suspect, record.session) == ("passing", False, "newer")
+    assert (record.health, record.suspect, record.session) == ("passing", False, "by:client:newer")
 
 
 async def test_takeover_from_another_address_drops_the_old_checks(

@@ -28,6 +28,7 @@ async def fill(rest: RestHarness, count: int) -> None:
         await rest.registry.write(some)
 
 
+@pytest.mark.grants("admin")
 async def test_snapshot_has_the_state_at_the_time_of_the_request(
     rest: RestHarness, tmp_path: object
 ) -> None:
@@ -48,6 +49,7 @@ async def test_snapshot_has_the_state_at_the_time_of_the_request(
     assert digest(load(chunks_of(disk, "a.snap"))) == before
 
 
+@pytest.mark.grants("admin")
 async def test_concurrent_snapshots_are_limited_and_freed_on_disconnect(rest: RestHarness) -> None:
     await fill(rest, 20_000)  # The snapshot must not fit into the socket buffers.
     readers = [asyncio.open_connection(rest.host, rest.port) for _ in range(BACKUPS_MAX)]
@@ -72,11 +74,13 @@ async def test_concurrent_snapshots_are_limited_and_freed_on_disconnect(rest: Re
 
 
 @pytest.mark.parametrize("consistency", ["default", "linearizable"])
+@pytest.mark.grants("admin")
 async def test_valid_consistency_is_accepted(rest: RestHarness, consistency: str) -> None:
     response = await rest.request("GET", f"{PATH}?consistency={consistency}", 200)
 
     assert response.headers["content-type"] == "application/vnd.waypost.snapshot"
 
 
+@pytest.mark.grants("admin")
 async def test_invalid_consistency_gets_400(rest: RestHarness) -> None:
     await rest.get(f"{PATH}?consistency=sometimes", 400)

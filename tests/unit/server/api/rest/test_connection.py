@@ -12,6 +12,8 @@ from waypost._server.registry.freshness import Freshness
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Unavailable
 
+pytestmark = pytest.mark.open_registry("These tests of HTTP itself read the health as JSON.")
+
 ALIVE = b'{"status":"alive"}'
 
 

@@ -68,6 +68,7 @@ async def test_failing_check_output_is_shown_only_with_the_grant(server: LocalSe
 
 
 @pytest.mark.slow
+@pytest.mark.grants("operate")
 async def test_namespace_filters_the_views(server: LocalServer) -> None:
     calls = {"a/web": "b/db", "b/db": "db", "db": "a/db"}
 
@@ -98,6 +99,7 @@ async def test_namespace_filters_the_views(server: LocalServer) -> None:
         assert await edges("a") == [("a/web", "b/db"), ("db", "a/db")]
 
 
+@pytest.mark.grants("operate")
 async def test_declarations_need_the_resolve_grant(server: LocalServer) -> None:
     plan = RolloutPlan(notify_url="http://hooks.invalid/secret")
     declared = {name: DeclaredService(rollout=plan) for name in ("a/web", "b/web")}
@@ -113,6 +115,7 @@ async def test_declarations_need_the_resolve_grant(server: LocalServer) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.grants("viewer", "keys")
 async def test_pages_list_each_service_and_key_once(rest: RestHarness) -> None:
     for name in "abcde":
         await rest.register(name, "1")
@@ -127,6 +130,7 @@ async def test_pages_list_each_service_and_key_once(rest: RestHarness) -> None:
         assert page["has_more"] == (names != "e")
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_audit_pages_continue_where_the_last_one_ended(tmp_path: Path) -> None:
     token = token_of(bytes(32))
     async with running_server(NodeConfig(data_dir=str(tmp_path))) as server:
@@ -143,12 +147,14 @@ async def test_audit_pages_continue_where_the_last_one_ended(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("query", ["audit?offset=10001", "audit?limit=x", "overview?order="])
+@pytest.mark.grants("viewer")
 async def test_invalid_parameter_gets_400_without_a_data_directory(
     rest: RestHarness, query: str
 ) -> None:
     await rest.get(f"/api/v1/{query}", 400)
 
 
+@pytest.mark.grants("operate")
 async def test_only_a_new_version_counts_as_a_deployment(rest: RestHarness) -> None:
     await rest.register("orders", "a", version="1")
     await rest.delete(f"{path_of('orders')}/instances/a", 200)
@@ -196,6 +202,7 @@ async def test_overview_is_sorted_by_traffic(
     assert (overview["with_bad_calls"], overview["without_reports"]) == (2, len(expected) - 4)
 
 
+@pytest.mark.grants("operate")
 async def test_rollout_is_listed_before_other_healthy_services(rest: RestHarness) -> None:
     for name in "abcd":
         await rest.register(name, "1", version="1", health="warning" if name == "d" else "passing")
@@ -206,6 +213,7 @@ async def test_rollout_is_listed_before_other_healthy_services(rest: RestHarness
     assert [each["service"] for each in overview["services"]] == ["d", "c", "a", "b"]
 
 
+@pytest.mark.grants("viewer")
 async def test_cluster_report_lists_dead_agents_first(rest: RestHarness) -> None:
     for name in ("m-1", "m-2", "m-3"):
         await rest.features.agents.report(AgentReport(name, f"127.0.0.{name[-1]}"))

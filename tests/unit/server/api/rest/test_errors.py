@@ -77,6 +77,7 @@ def test_overloaded_response_has_retry_after(seconds: float) -> None:
     assert int(dict(response.headers)[b"retry-after"]) == math.ceil(seconds)
 
 
+@pytest.mark.open_registry("It replaces the unfiltered view.")
 async def test_internal_error_is_logged_and_hidden_from_client(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -97,6 +98,7 @@ async def test_internal_error_is_logged_and_hidden_from_client(
     assert isinstance(record.exc_info[1], KeyError)
 
 
+@pytest.mark.open_registry("It replaces the unfiltered view.")
 async def test_max_stale_is_passed_to_the_view(
     rest: RestHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +137,7 @@ async def test_unknown_path_gets_404(rest: RestHarness, path: str) -> None:
         ("BREW", "/", "GET, HEAD"),
     ],
 )
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_unsupported_method_gets_405_with_allow_header(
     rest: RestHarness, method: str, path: str, allow: str
 ) -> None:
@@ -175,6 +178,7 @@ async def test_unsupported_method_gets_405_with_allow_header(
         (path_of("web") + "?zone=%ff", "url"),
     ],
 )
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_invalid_path_or_parameter_names_the_field(
     rest: RestHarness, path: str, field: str
 ) -> None:
@@ -323,6 +327,7 @@ async def test_drain_deadline_out_of_range_gets_400(rest: RestHarness, deadline:
 
 
 @pytest.mark.parametrize("has_length", [True, False])
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_oversized_body_gets_413_with_or_without_length(
     rest: RestHarness, has_length: bool
 ) -> None:
@@ -351,6 +356,7 @@ async def test_oversized_url_gets_414(rest: RestHarness) -> None:
 
 
 @pytest.mark.parametrize("size", [33_000, 60_000])
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_oversized_headers_get_431(rest: RestHarness, size: int) -> None:
     response = await rest.request("GET", "/healthz", 431, headers={"x": "a" * size})
 
@@ -358,6 +364,7 @@ async def test_oversized_headers_get_431(rest: RestHarness, size: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_endless_headers_close_the_connection(rest: RestHarness) -> None:
     reader, writer = await asyncio.open_connection(rest.host, rest.port)
     writer.write(b"GET / HTTP/1.1\r\nhost: x\r\n")
@@ -423,6 +430,7 @@ async def test_disconnect_during_body_registers_nothing(rest: RestHarness) -> No
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     ],
 )
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_non_http_input_closes_the_connection(rest: RestHarness, request_: bytes) -> None:
     raw = await rest.raw(request_ + b"\r\n" * 2)
 

@@ -94,6 +94,7 @@ def test_every_host_in_a_list_must_be_known() -> None:
 
 
 @pytest.mark.parametrize("line", [pytest.param(each, marks=marks_for(each)) for each in REQUESTS])
+@pytest.mark.open_registry("A request with a token skips the check of its host.")
 async def test_every_api_rejects_a_rebound_host_name(server: LocalServer, line: str) -> None:
     await server.register("web", "web-1")
     port = server.http_address.rpartition(":")[2]
@@ -107,6 +108,7 @@ async def test_every_api_rejects_a_rebound_host_name(server: LocalServer, line: 
     assert "10.0.0.1" not in response.text
 
 
+@pytest.mark.open_registry("A request with a token skips the check of its host.")
 async def test_public_name_is_accepted_and_forwarded_host_is_ignored() -> None:
     async with running_server(public_names=["registry.example.com"]) as server:
         named = {"host": "registry.example.com"}

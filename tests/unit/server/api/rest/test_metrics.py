@@ -73,6 +73,7 @@ async def test_latencies_are_a_cumulative_histogram() -> None:
     assert family.samples["waypost_http_request_seconds_sum", route] == pytest.approx(102.0206)
 
 
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_metrics_cover_the_node_and_http_requests(rest: RestHarness) -> None:
     await rest.register("web", "a")
     await rest.get(path_of("web"))

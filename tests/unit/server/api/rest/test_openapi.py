@@ -26,6 +26,7 @@ async def test_document_lists_exactly_the_served_paths(rest: RestHarness) -> Non
     assert document["paths"].keys() == api.router.resources.keys()
 
 
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_document_lists_exactly_the_served_methods(rest: RestHarness) -> None:
     document = await rest.get("/openapi.json")
 

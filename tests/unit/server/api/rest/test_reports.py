@@ -48,6 +48,7 @@ async def post(
     return response.json()
 
 
+@pytest.mark.open_registry("A secured node names a caller by its identity.")
 async def test_attempts_count_for_the_instance_at_their_address(
     server: LocalServer, recorded: list[TrafficReport]
 ) -> None:

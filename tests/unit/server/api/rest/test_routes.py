@@ -537,6 +537,7 @@ async def test_status_describes_the_node(rest: RestHarness) -> None:
     assert status["members"] == list(rest.registry.status().members)
 
 
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_unready_node_is_alive_but_fails_readyz(rest: RestHarness) -> None:
     rest.node.problems.add_readiness(lambda: [NodeProblem("NoQuorum", "critical", "no leader")])
 
@@ -547,6 +548,7 @@ async def test_unready_node_is_alive_but_fails_readyz(rest: RestHarness) -> None
     assert "no leader" in problem["detail"]
 
 
+@pytest.mark.open_registry("A secured node hides the details of its health.")
 async def test_writable_node_is_ready(rest: RestHarness) -> None:
     assert await rest.get("/readyz") == {"status": "ready"}
 

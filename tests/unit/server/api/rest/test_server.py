@@ -18,6 +18,8 @@ from waypost._protocol.native.wire import Resolve, Resolved
 from waypost._server.api.http_server import connection, server, validation
 from waypost._server.registry.views.unfiltered import LocalView
 
+pytestmark = pytest.mark.open_registry("These tests of HTTP itself read the health as JSON.")
+
 
 def server_of(rest: RestHarness, host: str = "127.0.0.1", port: int = 0) -> server.HttpServer:
     """Return another HTTP server for the same node, without starting it."""

@@ -135,6 +135,7 @@ async def test_blocking_query_ends_when_its_token_is_revoked(server: LocalServer
     assert (await waiting).status_code == 403
 
 
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_anonymous_stream_ends_when_grants_are_enforced(server: LocalServer) -> None:
     await server.register("orders", "o-1")
     async with server.client.stream("GET", "/api/v1/watch") as stream:

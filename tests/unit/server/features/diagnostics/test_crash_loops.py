@@ -58,6 +58,7 @@ async def declared_worker() -> AsyncIterator[Worker]:
 
 
 @pytest.mark.parametrize("life_s", [14, GAP_S - 10])
+@pytest.mark.grants("operate")
 async def test_third_crash_is_a_problem_until_the_worker_stays_up(life_s: float) -> None:
     async with declared_worker() as worker:
         await worker.crash(3, life_s)
@@ -103,6 +104,7 @@ async def test_stops_are_no_crashes() -> None:
         assert not await worker.problems()
 
 
+@pytest.mark.grants("operate")
 async def test_kills_after_the_drain_are_shown_briefly_and_are_no_crashes() -> None:
     async with declared_worker() as worker:
         for _ in range(3):
@@ -125,6 +127,7 @@ async def test_replicas_that_crash_together_count_once() -> None:
         assert not await worker.problems()
 
 
+@pytest.mark.grants("operate")
 async def test_loop_shows_on_more_machines_than_there_are_records() -> None:
     async with declared_worker() as worker:
         runs = [await worker.start(f"m{number}") for number in range(2 * ENDED_MAX)]
@@ -136,6 +139,7 @@ async def test_loop_shows_on_more_machines_than_there_are_records() -> None:
         assert list(await worker.problems()) == ["WorkerDown"]
 
 
+@pytest.mark.grants("operate")
 async def test_steady_replica_does_not_hide_a_loop() -> None:
     async with declared_worker() as worker:
         await worker.start("m2", version="0")
@@ -147,6 +151,7 @@ async def test_steady_replica_does_not_hide_a_loop() -> None:
         assert problems["WorkerDegraded"].endswith("code 3. Read its log, and fix the cause.")
 
 
+@pytest.mark.grants("operate")
 async def test_new_version_ends_a_loop() -> None:
     async with declared_worker() as worker:
         await worker.crash(3)

@@ -13,8 +13,9 @@ from tests.support.applications import (
     store_record,
 )
 from tests.support.nodes import LocalServer, running_server
-from tests.unit.server.api.tokens import enforce
+from tests.unit.server.api.tokens import enforce, token_for
 from tests.virtual.deployment import advance
+from waypost._protocol.access.identities import Grants
 from waypost._protocol.native.applications import Confirmation
 from waypost._protocol.native.commands import Deregister
 from waypost._protocol.native.standing import FailedStart, StandingRequest
@@ -26,16 +27,19 @@ pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 @pytest.fixture
 async def server() -> AsyncIterator[LocalServer]:
     async with running_server() as server:
+        await enforce(server, {"api": Grants(register=("api",))})
         await server.registry.write([DECLARATIONS])
         await store_record(server, shop(placed("api", "m1", replicas=3)))
         yield server
 
 
-async def fail(server: LocalServer, *replicas: int) -> None:
+async def fail(server: LocalServer, *replicas: int, token: str = token_for("api")) -> None:
     own = Confirmation(source="shop", program="api", machine="m1", version=CURRENT, deploy=1)
     for number in replicas:
         failure = FailedStart(f"m1-{CURRENT}-{number}", exit_code=3)
-        await server.features.standings.respond(StandingRequest(own, failed_start=failure))
+        await server.features.standings.respond(
+            StandingRequest(own, token=token, failed_start=failure)
+        )
 
 
 async def is_crashing(server: LocalServer) -> bool:
@@ -55,6 +59,7 @@ async def test_third_failure_of_one_replica_is_one_problem(server: LocalServer) 
     assert "keeps crashing before it registers (exit code 3)" in problem.message
 
 
+@pytest.mark.grants("operate")
 async def test_loop_ends_when_the_replica_registers(server: LocalServer) -> None:
     await fail(server, 1, 1, 1)
     replica = api_replica("m1")
@@ -71,8 +76,8 @@ async def test_loop_ends_without_reports(server: LocalServer) -> None:
     assert not await is_crashing(server)
 
 
+@pytest.mark.grants("operate")
 async def test_report_needs_a_token(server: LocalServer) -> None:
-    await enforce(server)
-    await fail(server, 1, 1, 1)
+    await fail(server, 1, 1, 1, token="")
 
     assert not await is_crashing(server)

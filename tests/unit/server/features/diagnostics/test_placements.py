@@ -39,7 +39,7 @@ from waypost._server.registry.node import Node
 from waypost.errors import Denied
 from waypost.model import Health
 
-pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
+pytestmark = [pytest.mark.virtual_time, pytest.mark.slow, pytest.mark.grants("operate")]
 
 PAST_GRACE_S = 18
 SESSION = Attach("session", "elsewhere", 600_000, 600_000)

@@ -82,6 +82,7 @@ def test_each_share_has_a_reason(
 
 
 @pytest.mark.virtual_time
+@pytest.mark.grants("operate")
 async def test_node_reports_a_rejected_version_until_it_is_promoted() -> None:
     def problems() -> list[str]:
         return [each.message for each in server.node.problems.current() if "web" in each.message]

@@ -38,6 +38,7 @@ def shown(harness: TrafficHarness) -> list[tuple[str, int]]:
     return [(each.route, each.failures) for each in harness.traffic.routes_of("orders")]
 
 
+@pytest.mark.grants("operate")
 async def test_attempt_that_both_sides_report_counts_once() -> None:
     async with traffic_harness() as harness:
         fail(harness, PAY, 4, "500")
@@ -71,6 +72,7 @@ async def test_slugs_are_merged_without_hiding_a_frequent_sibling() -> None:
         assert shown(harness)[:2] == [("POST /blog/*/like", 92), ("POST /blog/feed/like", 5)]
 
 
+@pytest.mark.grants("operate")
 async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
     async with traffic_harness() as harness:
         fail(harness, PAY, 2)

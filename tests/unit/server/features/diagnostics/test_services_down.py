@@ -72,6 +72,7 @@ async def test_expired_service_is_an_error_until_an_instance_is_usable(server: L
 
 
 @pytest.mark.parametrize(("minimum", "problem"), [(0, OUT_OF_USE), (1, REQUIRED)])
+@pytest.mark.grants("operate")
 async def test_drained_service_is_an_error_if_it_has_a_declared_minimum(
     server: LocalServer, minimum: int, problem: tuple[str, str]
 ) -> None:
@@ -130,6 +131,7 @@ async def test_history_explains_a_silence_and_its_eviction(server: LocalServer) 
     ("heard", "silent", "are_needed"),
     [("1", "1", False), ("1", "11", True), ("22", "1", True), ("1", "22", False)],
 )
+@pytest.mark.grants("operate")
 async def test_problem_says_whether_the_silent_instances_are_needed(
     server: LocalServer, heard: str, silent: str, are_needed: bool
 ) -> None:

@@ -122,6 +122,7 @@ async def test_instance_is_blamed_only_if_the_others_are_better(
     assert ("no instance stands out" in details.problems[0].message) != bool(blamed)
 
 
+@pytest.mark.grants("operate")
 async def test_rejected_version_does_not_count_toward_the_minimum() -> None:
     async with running_server() as server:
         await server.registry.write([Apply("git", {"web": DeclaredService(min_instances=2)})])

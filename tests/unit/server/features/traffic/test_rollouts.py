@@ -405,6 +405,7 @@ async def test_promote_of_another_version_does_not_end_a_canary() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("action", ["resume", "pause"])
+@pytest.mark.grants("operate")
 async def test_restored_rollout_waits_for_an_operator_however_old_the_data_is(
     action: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -174,6 +174,7 @@ async def test_rule_without_shares_keeps_calls_local_and_is_copied(
 
 
 @pytest.mark.parametrize("name", ["orders", "orders.b"])
+@pytest.mark.grants("operate")
 async def test_call_settings_come_from_the_own_site(
     network: SiteNetwork, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
