@@ -2,7 +2,8 @@
 
 A check passes for any program that listens at its target. The rule has three parts:
 
-1. An instance that has passed is *down* from its failure until ``START_MS`` after its recovery.
+1. An instance is *down* from its failure until ``START_MS`` after its recovery. A new one that has
+   never passed is down from ``START_MS`` after its registration.
 2. If it has refused connections, and another service of its namespace registers its address while
    it is down, that service is a *taker*, unless it has also been there while the instance was up.
 3. The instance has a *takeover hold* until it registers again, or until the taker leaves.
@@ -280,6 +281,7 @@ def _is_takeover(
 
     others = set[InstanceKey]()
     up_from_ms = inf
+    starts_until_ms = inf
     has_passed = False
     for event in events:
         if event.revision > claim.revision:
@@ -293,17 +295,22 @@ def _is_takeover(
             else:
                 others.discard(event.key)
         elif not event.is_there:
+            starts_until_ms = inf
             has_passed = False
         elif event.health not in ("passing", "warning"):
             up_from_ms = inf
+            starts_until_ms = min(starts_until_ms, event.at_ms + START_MS)
             has_passed = has_passed or not event.revision
         elif not has_passed:
             up_from_ms = event.at_ms
             has_passed = True
         else:
             up_from_ms = min(up_from_ms, event.at_ms + START_MS)
+
+        if others and not has_passed and event.at_ms < starts_until_ms < inf:
+            return False  # One program has got both names while it starts.
         yield
-    return has_passed and claim.at_ms < up_from_ms
+    return claim.at_ms < up_from_ms if has_passed else claim.at_ms >= starts_until_ms
 
 
 def _events_at(catalog: Catalog, record: Record, service: ServiceName) -> Steps[list[_Event]]:
@@ -399,18 +406,18 @@ class TakeoverGuard:
             if refusal is None:
                 continue
 
+            takers[key] = self._takers.get(key, {})
             with suppress(WaypostError):  # The next round tries again.
                 # Add holds first, so that an instance is never free between two takers.
                 await self._add_holds(key, refusal)
                 holds = list(filter(is_hold, refusals.catalog.checks.own(key)))
-                if found := await self._find_takers(key, holds):
-                    takers[key] = found
-                await self._end_holds(key, refusal, holds, kept=found)
+                takers[key] = await self._find_takers(key, holds)
+                await self._end_holds(key, refusal, holds, kept=takers[key])
 
             if refusal.until_ms < refusals.catalog.now_ms and not refusal.claims:
                 refusals.forget(key)
             refusals.review(key)
-        self._takers = takers
+        self._takers = {key: found for key, found in takers.items() if found}
 
     async def _add_holds(self, key: InstanceKey, refusal: _Refusal) -> None:
         node = self._node

@@ -294,13 +294,17 @@ async def test_only_the_same_namespace_takes_an_address(
     assert port.health(orders) == health
 
 
-async def test_slow_program_may_get_its_second_name_before_it_first_passes(port: Port) -> None:
+@pytest.mark.parametrize(("delay_s", "health"), [(5, "passing"), (SETTLE_S, "critical")])
+async def test_instance_that_has_never_passed_may_get_a_second_name_only_at_its_start(
+    port: Port, delay_s: int, health: str
+) -> None:
     await port.close()
     await port.register("orders", is_checked=True)
-    await asyncio.sleep(SETTLE_S)
+    await asyncio.sleep(delay_s)
     await port.register("billing", is_checked=True)
+    await asyncio.sleep(SETTLE_S)
     await port.open()
-    assert port.health() == "passing"
+    assert port.health() == health
 
 
 async def test_earlier_user_of_the_address_does_not_share_it(port: Port) -> None:
