@@ -145,6 +145,11 @@ def up(
     programs = plan.check(configuration, selection)
     foreground = Foreground(command, configuration.programs.values()) if command else None
 
+    # The summary has a token, and so has the command for a program that is left out.
+    make_private(sys.stdout)
+    if selection.left_out:
+        make_private(sys.stderr)
+
     with Workspace() as workspace:
         # Creating a replica forks this process. Do that first, so that no replica inherits the
         # registry's thread and keys, or the log format.
@@ -313,7 +318,6 @@ class _Application:
             if not self._prerequisites[name] & unready:
                 self._announced.add(name)
                 text = f"{name} is left out. Run it in a second terminal:"
-                make_private(sys.stderr)  # The command has a token.
                 say(self._prefix, f"{text}\n\n    {self._command_of(name)}\n")
 
     def _command_of(self, name: str) -> str:
@@ -405,7 +409,6 @@ class _Application:
             self._report_end(replica)
 
     def _print_summary(self, console: str, login: str) -> None:
-        make_private(sys.stdout)
         api = f"http://{self._registry.server.http_address}"
         if not output.is_for_people():
             replicas = [

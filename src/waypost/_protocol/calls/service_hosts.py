@@ -49,7 +49,7 @@ def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
     """Return the candidates and the site for a call, for which a pick name is like any other."""
     listed, listed_site = parse_list_host(labels)
     picks, site = parse_pick_host(labels)
-    if not picks or labels.endswith(".service.pick"):  # The latter has a site called "pick".
+    if not picks or listed_site == "pick":
         return listed, listed_site
 
     without_site = labels.removesuffix(".dc").removesuffix(f".{site}") if site else labels
