@@ -106,9 +106,9 @@ async def remove_override(
 
     # The new status is usually UNKNOWN, which makes a Eureka client register again and report its
     # real status. An instance without a ``lastDirtyTimestamp`` may have no such client and would
-    # stay UNKNOWN, so it keeps its health when maintenance ends.
-    keeps_health = is_maintenance(record.cause) and not dirty_ms_of(record)
-    if override_of(record) != _NO_OVERRIDE and not keeps_health:
+    # stay UNKNOWN, so the end of the maintenance decides its health.
+    has_no_client = is_maintenance(record.cause) and not dirty_ms_of(record)
+    if override_of(record) != _NO_OVERRIDE and not has_no_client:
         await features.registry.set_health(*key, health, why, cause=cause)
     await features.overrides.end_maintenance(key)
 
@@ -324,7 +324,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         await self.registry.renew(service, waypost_id, sender=sender)
 
         record = self.reads.record(service, waypost_id)
-        dirty = _query(request).get("lastDirtyTimestamp", "")
+        query = _query(request)
+        dirty = query.get("lastDirtyTimestamp", "")
         if record.cause == _CAUSE_STATUS_UNKNOWN:
             raise UnknownInstance(
                 "The instance's status override was removed. Register it again to report its "
@@ -332,7 +333,9 @@ class EurekaApi(HttpApi[Route[Handler]]):
             )
         # The stored timestamp is 0 if the registration had none.
         is_record_outdated = _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty)
-        if is_record_outdated:
+        # Another API ends an override as "passing", whatever the client has reported meanwhile.
+        is_plainly_up = record.health == "passing" and not record.cause
+        if is_record_outdated or (is_plainly_up and query.get("status") in ("DOWN", "STARTING")):
             raise UnknownInstance(
                 "The instance has changed since it was registered. Register it again."
             )

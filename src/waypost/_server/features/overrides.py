@@ -1,7 +1,7 @@
 """Set and list an operator's values for instances, and distinguish operators from providers.
 
 Consul and Eureka have one request for two purposes. An operator sends it to begin maintenance, and
-a provider sends it for itself before it stops. Only the operator's request may become an override,
+a provider sends it for itself before it stops. Only the operator's request begins maintenance,
 because the provider does not undo its request after a restart.
 
 An override remains for a limited time after its instance is gone.

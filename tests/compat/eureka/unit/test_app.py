@@ -236,6 +236,14 @@ async def test_heartbeat_with_newer_timestamp_gets_404(
     )
 
 
+async def test_heartbeat_that_denies_a_passing_status_gets_404(server: LocalServer) -> None:
+    await register(server)
+    await server.request(f"{INSTANCE_PATH}?status=DOWN", 404, method="PUT")
+
+    await register(server, status="DOWN")
+    await server.request(f"{INSTANCE_PATH}?status=DOWN", method="PUT")
+
+
 async def test_heartbeat_for_unknown_instance_gets_empty_404(server: LocalServer) -> None:
     await register(server)
     for path in ("apps/ORDERS/x", "apps/BILLING/x?status=UP", "apps/ORDERS/x?lastDirtyTimestamp=9"):

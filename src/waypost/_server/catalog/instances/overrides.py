@@ -61,7 +61,7 @@ address would be more likely to inherit the override.
 DRAIN_RETAINED_MS: Final = 24 * 3_600_000
 """How long an operator's drain outlives its instance, which allows a day's work on a machine.
 
-Maintenance through the Consul, Eureka and Nacos APIs gets only ``RETAINED_MS``. Shutdown hooks send
+Maintenance through the Consul and Nacos APIs gets only ``RETAINED_MS``. Shutdown hooks send
 those requests and never undo them, and the next container may get the same address.
 """
 VALUES_BYTES_MAX: Final = 16 << 10
