@@ -149,20 +149,3 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     if twice := [name for name, count in names.items() if count > 1]:
         raise pytest.UsageError(f"parallel workers would run only one test of each name: {twice}")
     items.sort(key=lambda item: not _entry_for(item.path, LONGEST))
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Give some tests their markers of ``tests/support/access.py``."""
-    match item.name.partition("[")[0].removeprefix("test_"):
-        case (
-            "maintenance_ends_in_any_api"
-            | "declared_service_is_down_then_degraded_then_registered"
-            | "called_worker_is_no_missing_service"
-        ):
-            item.add_marker(pytest.mark.grants("operate"))
-        case "restarted_agent_serves_its_saved_cache":
-            item.add_marker(pytest.mark.open_registry("It sends tokens that do not exist."))
-        case "enforcement_refuses_to_cut_off_a_dns_client":
-            item.add_marker(pytest.mark.open_registry("It secures the registry by itself."))
-        case _:
-            pass

@@ -302,16 +302,12 @@ class Problems:
         if self.common_cause() is not None:  # The problem of a silent machine covers its replicas.
             gone = {trouble for trouble in gone if trouble.kind != "ReplicaMissing"}
 
-        # A summary or a common cause may hide a service, so ask for the missing ones alone.
-        names = {trouble.affected for trouble in gone}
-        finders = (partial(finder, names.__contains__, True) for finder in self._filtered)
-        hidden = set(map(_trouble_of, _collect(finders)))
-        summaries = {trouble for trouble in hidden if not trouble.affected}
-        return {
-            trouble
-            for trouble in gone
-            if not trouble.is_among(hidden) and not _Trouble(trouble.kind, "").is_among(summaries)
-        }
+        return {trouble for trouble in gone if not self._is_hidden(trouble)}
+
+    def _is_hidden(self, trouble: _Trouble) -> bool:
+        """Return True if a service's problem goes on inside a summary or a common cause."""
+        problems = self.of_service(trouble.affected, with_private=True) if trouble.affected else []
+        return trouble.is_among(map(_trouble_of, problems))
 
 
 def affected_by(problem: NodeProblem) -> str:

@@ -33,6 +33,7 @@ GRANTS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("begin", BEGIN)
+@pytest.mark.grants("operate")
 async def test_maintenance_ends_in_any_api(server: LocalServer, begin: str) -> None:
     await restart(server)
     for end in END.values():

@@ -138,6 +138,7 @@ async def test_waiting_queries_do_not_block_cached_ones(
     assert await agent.lookup("db.service.consul") == "SERVFAIL"
 
 
+@pytest.mark.open_registry("It sends tokens that do not exist.")
 async def test_restarted_agent_serves_its_saved_cache(server: LocalServer, tmp_path: Path) -> None:
     await server.register("web", "old", host=OLD)
     async with running(server.native_address, data_dir=tmp_path) as agent:

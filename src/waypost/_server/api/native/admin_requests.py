@@ -122,7 +122,7 @@ def read_backup(requester: Requester, frame_id: int, body: bytes, backup: Backup
 
 def status(requester: Requester, frame_id: int, body: bytes) -> None:
     """Send the node's status. Only a request for the whole cluster waits for other nodes."""
-    if body and wire.decode_text(body) == "cluster":
+    if body == wire.encode("cluster"):
         work = requester.features.diagnostics.status
         requester.respond_later(frame_id, wire.STATE, work, is_urgent=True)
         return

@@ -111,6 +111,7 @@ async def test_upgrade_refuses_to_cut_off_a_dns_client(way: str) -> None:
 
 
 @pytest.mark.usefixtures("_remote")
+@pytest.mark.open_registry("It secures the registry by itself.")
 async def test_enforcement_refuses_to_cut_off_a_dns_client() -> None:
     async with running_dns() as dns:
         await dns.register("orders", "o-1", "10.0.0.1")

@@ -41,6 +41,7 @@ def report_calls(server: LocalServer, identity: str, *services: str) -> None:
     server.features.traffic.report(identity, TrafficReport(identity, 5_000, {}, calls))
 
 
+@pytest.mark.grants("operate")
 async def test_declared_service_is_down_then_degraded_then_registered() -> None:
     async with running_server() as server:
         declared = {
@@ -95,6 +96,7 @@ async def test_repeated_lookups_count_but_single_ones_and_search_lists_do_not() 
         assert (await server.features.diagnostics.details("db")).called_by == "dns"
 
 
+@pytest.mark.grants("operate")
 async def test_called_worker_is_no_missing_service() -> None:
     async with running_server() as server:
         await server.registry.write([Apply("git", workers={"mail": DeclaredWorker()})])
