@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, registers_all, scripted
+from waypost._client.link.connection import UNDER_WAY_MAX
 from waypost._client.link.request_sender import TOKENS_MAX
 from waypost._client.registry import Registry
 from waypost._protocol.native import wire
@@ -79,7 +80,8 @@ async def test_read_is_retried_after_its_node_dies() -> None:
 
 @pytest.mark.slow
 async def test_retries_after_a_disconnect_ignore_the_budget() -> None:
-    count = 10 * int(TOKENS_MAX)
+    count = UNDER_WAY_MAX
+    assert count > 2 * TOKENS_MAX
 
     async with scenario(others=1) as (registry, node, others):
         others[0].responders[wire.RESOLVE] = resolved
