@@ -24,6 +24,7 @@ BOUNDED = {
     "History.latest",
     "Losses._losses",
     "NativeServer._sent",
+    "Problems._open",  # It has a row for some of ``Catalog.crashes``.
     "Problems._recent",
     "RepeatedRequests._by_headers",
     "RepeatedRequests._by_request",
