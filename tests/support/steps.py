@@ -65,9 +65,10 @@ def count_steps() -> Iterator[StallMeter]:
     with pytest.MonkeyPatch.context() as patch, StallMeter(lambda: steps) as meter:
         cpu_clock = clock_from(time.thread_time())
         wall_clock = clock_from(time.perf_counter())
-        for module in (scheduler, scheduler):
-            patch.setattr(module, "thread_time", cpu_clock)
-            patch.setattr(module, "perf_counter", wall_clock)
+        patch.setattr(scheduler, "thread_time", cpu_clock)
+        patch.setattr(scheduler, "perf_counter", wall_clock)
+        # On a fast machine, the clocks of the previous count have run ahead of the real ones.
+        scheduler.scheduler()._begin_slice()
         sys.setprofile(count)
         try:
             yield meter
