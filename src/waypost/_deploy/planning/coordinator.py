@@ -255,10 +255,7 @@ class Deploy:
             do_calls_work = self._schedule.wait_for(self._releaser.calls.check_accepted())
             have_stayed_up = self._releaser.check_started()
             is_applied = self._apply_file()
-            has_succeeded = is_applied and are_healthy and do_calls_work and have_stayed_up
-            if has_succeeded and self._shipping:
-                self._writer.adopt_variables(self._shipping.variables)
-            return has_succeeded
+            return is_applied and are_healthy and do_calls_work and have_stayed_up
         except WaypostError as error:
             self._reporter.warning(
                 f"The release runs, but its file is not applied. {error.message}"

@@ -52,7 +52,7 @@ class Attempt(NamedTuple):
 
 
 class Shipping(NamedTuple):
-    """What the record says about a deploy with ``--from``, once that has succeeded."""
+    """What the record says about a deploy with ``--from``, once its release is accepted."""
 
     origin: str
     variables: str

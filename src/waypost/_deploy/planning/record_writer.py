@@ -149,15 +149,9 @@ class RecordWriter:
             unfinished=(),
             releases=releases,
             origin=shipping.origin if shipping else "",
-            variables=self.record.variables if shipping else "",
+            variables=shipping.variables if shipping else "",
         )
         self._write()
-
-    def adopt_variables(self, file_hash: str) -> None:
-        """Make an ``--env-file`` the application's, on all machines at once."""
-        if file_hash != self.record.variables:
-            self.record = replace(self.record, variables=file_hash)
-            self._write()
 
     def end_tokens(self, names: Iterable[str]) -> None:
         """Revoke the tokens of some programs on the absent machines where they are retired."""
