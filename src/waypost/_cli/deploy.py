@@ -81,7 +81,13 @@ class _Printer:
     "--rollback",
     is_flag=True,
     help="With --from, return to the previous release. After a failed or interrupted deploy, "
-    "return to the last one that succeeded.",
+    "return to the last one that succeeded. Fails if that would change nothing.",
+)
+@click.option(
+    "--to",
+    metavar="RELEASE",
+    help="With --rollback, return to this release, whatever has happened since. 'waypost ps' lists "
+    "the names.",
 )
 @click.option(
     "--ssh",
@@ -109,8 +115,8 @@ class _Printer:
     "--restart",
     multiple=True,
     metavar="NAME",
-    help="Replace the processes of a service or a worker, without a canary, in the current "
-    "release. Can be repeated.",
+    help="Replace the processes of a service or a worker without a canary, or run a one-time job "
+    "again, in the current release. Can be repeated.",
 )
 @click.option(
     "--remove",
@@ -158,6 +164,7 @@ def deploy(
     project_folder: Path | None,
     env_file: Path | None,
     rollback: bool,
+    to: str | None,
     targets: str,
     namespace: str | None,
     dry_run: bool,
@@ -202,6 +209,8 @@ def deploy(
             "Name your project, as in '--from .', or give the absolute path of a FOLDER that is "
             "already on the machines."
         )
+    if to == "":  # An unset shell variable must not select the previous release.
+        raise click.UsageError("--to is empty. Pass a name that 'waypost ps' lists.")
 
     path = folder if folder and names else str(Path(folder or project_folder or ".").absolute())
     options = DeployOptions(
@@ -219,7 +228,7 @@ def deploy(
         is_same_application=same_application,
     )
     if project_folder is not None:
-        return _ship_and_deploy(Path(path), env_file, options, is_rollback=rollback)
+        return _ship_and_deploy(Path(path), env_file, options, is_rollback=rollback, to=to or "")
 
     with ExitStack() as stack:
         planned = Deploy(_connect(stack, options), path, _Printer(), options)
@@ -227,7 +236,7 @@ def deploy(
 
 
 def _ship_and_deploy(
-    folder: Path, env_file: Path | None, options: DeployOptions, *, is_rollback: bool
+    folder: Path, env_file: Path | None, options: DeployOptions, *, is_rollback: bool, to: str
 ) -> int:
     printer = _Printer()
     project = read_project(folder, env_file, options.environment)
@@ -235,7 +244,8 @@ def _ship_and_deploy(
     with ExitStack() as stack:
         machines = _connect(stack, options)
         try:
-            with Shipment(machines, project, printer, options, is_rollback=is_rollback) as shipment:
+            shipment = Shipment(machines, project, printer, options, is_rollback=is_rollback, to=to)
+            with shipment:
                 planned = shipment.prepare()
                 return _perform(planned, partial(shipment.run, planned), options)
         except BuildFailed as error:

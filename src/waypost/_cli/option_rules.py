@@ -71,6 +71,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Excludes("--rollback", "--restart"),
         Excludes("--from", "FOLDER"),
         Needs("--env-file --rollback", "--from"),
+        Needs("--to", "--rollback"),
     ),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),

@@ -45,7 +45,7 @@ async def ps(registry: waypost.Registry, application: str) -> None:
     Each row compares what 'waypost deploy' has recorded with what runs. The folder is that of the
     version that should run, and the build is the Waypost with which it starts next. The age is the
     time since a replica last started or changed its health. A job that is not running shows its
-    latest run.
+    latest run. The last line has the names for 'waypost deploy --rollback --to'.
 
     The command needs a viewer's or an admin's token, and no SSH.
     """
@@ -94,6 +94,10 @@ def _print_application(application: ApplicationHealth) -> None:
         output.print_table(_HEADINGS, map(_row_of, application.placements))
     else:
         output.echo("It has no deployed programs.")
+
+    if names := application.releases:
+        marked = [f"{name} (current)" if name == application.release else name for name in names]
+        output.print_line("Releases, newest first:", ", ".join(marked))
 
 
 def _row_of(placement: PlacementHealth) -> list[str | Text]:

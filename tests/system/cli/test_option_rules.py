@@ -45,7 +45,7 @@ rollout start: --to --steps --hold --max-slowdown --deadline --no-wait
 rollout status: --wait
 ready: --version --instance --timeout
 deploy: --ssh --dry-run --now --leave-data --timeout --as-machine --without --anyway
-    --restart --remove --same-application --from --env-file --rollback
+    --restart --remove --same-application --from --env-file --rollback --to
 logs: --ssh --follow --lines --since --until --grep --as-machine
 exec: --ssh --as-machine
 diff: --prune --anyway --take-over

@@ -125,7 +125,13 @@ class Team:
         assert self.deploy(env), self.fleet.output
 
     def deploy(
-        self, env: str | None = None, hosts: str = "m1 m2", *, rollback: bool = False, **flags: Any
+        self,
+        env: str | None = None,
+        hosts: str = "m1 m2",
+        *,
+        rollback: bool = False,
+        to: str = "",
+        **flags: Any,
     ) -> bool:
         fleet = self.fleet
         fleet._forget_latest_deploy()
@@ -138,7 +144,8 @@ class Team:
         connections = [_Machine(fleet.hosts[name], self._common) for name in hosts.split()]
         machines = cast("list[Receiver]", connections)
         try:
-            with Shipment(machines, project, fleet, options, is_rollback=rollback) as shipped:
+            shipped = Shipment(machines, project, fleet, options, is_rollback=rollback, to=to)
+            with shipped:
                 planned = shipped.prepare()
                 return options.is_dry or shipped.run(planned)
         except _Killed, Lost:

@@ -261,11 +261,12 @@ def test_each_machine_has_its_share_of_the_variables(team: Team) -> None:
     ]
 
 
-def test_rollbacks_return_to_the_current_release_and_then_to_the_previous(team: Team) -> None:
-    assert team.deploy(rollback=True), team.fleet.output
-    assert (team.code, team.fleet.events) == ({"b"}, ["apply"])
+def test_rollback_stays_at_the_current_release_and_names_the_previous(team: Team) -> None:
+    previous = release_with(team.fleet, "a").name
+    with pytest.raises(Rejected, match=f"would change nothing.* --to {previous}$"):
+        team.deploy(rollback=True)
 
-    assert team.deploy(rollback=True), team.fleet.output
+    assert team.deploy(rollback=True, to=previous), team.fleet.output
     assert (team.code, team.builds) == ({"a"}, [])
 
 

@@ -18,6 +18,8 @@ from waypost._protocol.versions import V1
 from waypost.errors import Invalid, Rejected
 
 SECRETS = "PASSWORD=first-password\nKEY=first-key\n"
+IN_ORDER = API + WEB + 'services.web.run.calls = ["api"]\n'
+"""With this file, api is accepted before web fails."""
 
 
 def _stored_text(host: Host) -> str:
@@ -27,6 +29,11 @@ def _stored_text(host: Host) -> str:
 
 def _in_use(host: Host, program: str) -> str:
     return "".join(file.read_text() for file in host.private.glob(f"{program}@*.env"))
+
+
+def _current(team: Team) -> str:
+    assert team.fleet.registry.record
+    return Path(team.fleet.registry.record.current).name
 
 
 @pytest.fixture
@@ -218,16 +225,6 @@ def test_variable_that_was_not_sent_never_gets_its_default(team: Team) -> None:
         team.deploy()
 
 
-def test_job_that_will_not_see_a_new_password_is_named(team: Team) -> None:
-    text = API + job("user", version="1", **{"env.P": "$PASSWORD"}) + job("seed", version="1")
-    team.ship("a", text, SECRETS)
-
-    team.ship("a", text, SECRETS.replace("first", "second"))
-
-    (warning,) = [line for line in team.fleet.output if line.startswith("Warning")]
-    assert "user has already run for its version 1" in warning
-
-
 def test_variables_of_a_failed_deploy_are_forgotten(team: Team) -> None:
     team.ship("a", env=SECRETS)
     team.write("b")
@@ -241,18 +238,20 @@ def test_variables_of_a_failed_deploy_are_forgotten(team: Team) -> None:
     assert "wrong-password" not in _stored_text(team.fleet.m1)
 
 
-def test_failure_after_the_last_step_keeps_the_variables_and_the_way_back(team: Team) -> None:
+def test_failure_after_the_last_step_adopts_the_variables_and_keeps_the_way_back(
+    team: Team,
+) -> None:
     team.ship("a", env=SECRETS)
     team.fleet.registry.unenforced = "A caller has no certificate."
     for code in "bc":
         team.write(code)
-        assert not team.deploy("PASSWORD=wrong-password")
+        assert not team.deploy("PASSWORD=second-password")
     team.fleet.registry.unenforced = ""
 
     assert team.deploy(rollback=True)
 
     assert team.code == {"a"}
-    assert "first-password" in _in_use(team.fleet.m1, "api")
+    assert "second-password" in _in_use(team.fleet.m1, "api")
 
 
 def test_machine_that_has_missed_a_change_needs_the_file(team: Team) -> None:
@@ -295,20 +294,69 @@ def test_rollback_never_returns_to_a_release_that_was_rolled_back(team: Team) ->
         team.deploy(rollback=True)
 
 
-@pytest.mark.parametrize("fault", ["build", "crash"])
-def test_rollback_after_a_failure_returns_to_the_last_success(team: Team, fault: str) -> None:
-    text = 'build = "make"\n' + API + WEB
-    team.ship("a", text, SECRETS)
-    team.ship("b", text)
-    team.write("c", text)
+def test_rollback_after_half_a_deploy_returns_to_the_last_success(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.ship("b")
+    name = _current(team)
+    team.write("c", IN_ORDER)
     team.fail("web")
-    team.fails_on = "m1" if fault == "build" else ""
-    with suppress(BuildFailed):
-        assert not team.deploy()
 
+    assert not team.deploy()
+
+    assert team.fleet.output[-1].endswith(f"--rollback --to {name}")
     for expected in "b", "a":
         assert team.deploy(rollback=True)
         assert team.code == {expected}
+
+
+@pytest.mark.parametrize("fault", ["build", "crash", "variable", "build's variable", "origin"])
+def test_rollback_that_would_change_nothing_names_the_way_back(team: Team, fault: str) -> None:
+    text = 'build = "make"\n' + API + WEB
+    team.ship("a", text, SECRETS)
+    name = _current(team)
+    team.ship("b", text)
+
+    edits = {"variable": ("$PASSWORD", "$NEW"), "build's variable": ("make", "make $NEW")}
+    team.write("c", text.replace(*edits.get(fault, ("", ""))))
+    team.fail("api")
+    team.fails_on = "m1" if fault == "build" else ""
+    team.origin = "blog" if fault == "origin" else "shop"
+    with suppress(Invalid, Rejected):
+        assert not team.deploy()
+    assert fault == "origin" or "nothing needs a rollback" in team.fleet.output[-1]
+    team.origin = "shop"
+
+    for _ in range(2):
+        with pytest.raises(Rejected, match=f"would change nothing.* --rollback --to {name}$"):
+            team.deploy(rollback=True)
+        assert team.code == {"b"}
+    for _ in range(2):
+        assert team.deploy(rollback=True, to=name)
+        assert team.code == {"a"}
+
+
+def test_refused_dry_run_does_not_count_as_failed(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.ship("b")
+    team.write("c", API.replace("$PASSWORD", "$NEW"))
+    with pytest.raises(Invalid):
+        team.deploy(is_dry=True)
+
+    assert team.deploy(rollback=True)
+
+    assert team.code == {"a"}
+
+
+def test_rollback_goes_only_to_an_accepted_release(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+    team.write("b")
+    team.fail("api")
+    assert not team.deploy()
+    assert team.fleet.registry.record
+    failed = Path(team.fleet.registry.record.releases[-1].folder).name
+
+    with pytest.raises(Rejected, match=f"no accepted release .* Choose from {_current(team)}.$"):
+        team.deploy(rollback=True, to=failed)
 
 
 @pytest.mark.parametrize("is_rollback", [False, True])
@@ -329,7 +377,10 @@ def test_rollback_ends_well_after_a_kill_at_any_request(
         if team.deploy(SECRETS.replace("first", "second"), rollback=is_rollback):
             break
 
-        assert team.deploy(rollback=True), fleet.output
+        try:
+            assert team.deploy(rollback=True), fleet.output
+        except Rejected as error:
+            assert "would change nothing" in error.message  # noqa: PT017  (only after some kills)
         outcomes.append(team.code)
         passwords = _in_use(fleet.m1, "api"), _in_use(fleet.m2, "web")
         assert len({"first" in text for text in passwords}) == 1

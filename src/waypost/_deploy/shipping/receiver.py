@@ -42,11 +42,11 @@ _PASS_FILE: Final = "Pass the application's variables with --env-file."
 class Unfinished(msgspec.Struct, frozen=True):
     """A command that has begun, and has not succeeded. The record misses its copy and its build."""
 
-    target: str
-    """The release that the command deploys."""
-    return_to: str
+    target: str = ""
+    """The release that the command deploys, or "" before that is known."""
+    return_to: str = ""
     """The release that ``--rollback`` deploys next. That is ``target`` if this is a rollback."""
-    completed: int
+    completed: int = 0
     """The ``completed`` of the record when the command began."""
 
 
@@ -57,7 +57,9 @@ class History(msgspec.Struct, frozen=True):
     copy: ApplicationRecord | None
     unfinished: Unfinished | None
     key: str
-    """The secret for hashes of variables."""
+    """The secret for hashes of variables, as the cluster secret gives it today."""
+    stored_key: str
+    """The secret that earlier deploys have used on this machine, or ""."""
 
 
 class Receiver(Machine):
@@ -100,15 +102,19 @@ class Receiver(Machine):
         except Denied, Unauthenticated:
             return None
 
-        file = self._unfinished_file
-        mark = file.read_bytes() if file.exists() else b"null"
         return History(
             state=state,
             copy=self._state.record_copy(),
-            unfinished=msgspec.json.decode(mark, type=Unfinished | None),
-            key=self._state.key()
-            or registry_client.secret_for(server, VERSION_KEY_PURPOSE, self._source),
+            unfinished=self._unfinished(),
+            key=registry_client.secret_for(server, VERSION_KEY_PURPOSE, self._source),
+            stored_key=self._state.key(),
         )
+
+    def note_attempt(self) -> None:
+        """Count this command as failed until it succeeds. A failed deploy keeps its way back."""
+        earlier = self._unfinished()
+        if earlier is None or earlier.return_to == earlier.target:
+            self.mark_unfinished(Unfinished())
 
     def mark_unfinished(self, unfinished: Unfinished | None) -> None:
         """Store the command that has begun, or forget it."""
@@ -222,6 +228,10 @@ class Receiver(Machine):
     @property
     def _unfinished_file(self) -> Path:
         return self._state.directory / "unfinished.json"
+
+    def _unfinished(self) -> Unfinished | None:
+        file = self._unfinished_file
+        return msgspec.json.decode(file.read_bytes(), type=Unfinished) if file.exists() else None
 
     def _set_built(self, *, is_built: bool) -> None:
         assert self._shipped is not None

@@ -6,11 +6,13 @@ the machines have, and take only the application's name from the project.
 
 import hashlib
 import queue
+import shlex
 import tempfile
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, Self
 
@@ -26,20 +28,20 @@ from waypost._deploy.on_machine.survey import require_application
 from waypost._deploy.planning import safeguards
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._deploy.planning.fleet import lead_without_node, locked, survey_fleet
-from waypost._deploy.planning.plan import listed
-from waypost._deploy.planning.record import Shipping, repaired
+from waypost._deploy.planning.plan import Plan, listed
+from waypost._deploy.planning.record import Shipping, machines_of, repaired
 from waypost._deploy.planning.reporting import Reporter
 from waypost._deploy.shipping import copying, selection
 from waypost._deploy.shipping.receiver import History, Receiver, Unfinished
 from waypost._deploy.shipping.selection import Selection
 from waypost._deploy.shipping.variables import hash_of, read_variables, share_of
 from waypost._protocol.native.applications import ApplicationRecord
+from waypost._protocol.native.placements import kept_releases
 from waypost._user_files import read_user_file
 from waypost.errors import Invalid, Rejected, WaypostError
 
 _NAME_DIGITS: Final = 12
 """The length of a release's name. Two of a thousand releases are equal once in 500 million."""
-_KEPT_RELEASES: Final = 5
 
 
 class BuildFailed(Rejected):
@@ -85,28 +87,46 @@ class Shipment:
         options: DeployOptions,
         *,
         is_rollback: bool,
+        to: str = "",
     ) -> None:
-        """Lock the machines, and check that the project is the application's."""
+        """Lock the machines, and check that the project is the application's.
+
+        ``to`` is the name of the release for a rollback, or "" for the previous one.
+        """
         self._project = project
         self._reporter = reporter
         self._options = options
         self._is_rollback = is_rollback
+        self._to = to
 
         names = [machine.open_application(project.source) for machine in machines]
         self._machines = locked(names, machines, options.holder)
         self._lead = machines[0]
 
+        # A plain rollback is marked once it has its target, so that a retry has the same one.
+        if not options.is_dry and (to or not is_rollback):
+            for machine in machines:
+                machine.note_attempt()
+
         history = self._lead.history()
         if history is None:
             raise lead_without_node(names[0])
         safeguards.check_cluster_version(history.state)
-        self._history = history
         self._record = _record_in(history, project.source)
+        self._unfinished = _still_unfinished(self._record, history.unfinished)
         if not options.is_same_application:
             safeguards.check_origin(self._record, project.origin)
 
+        # A stored key outlives a rotation. Only a machine with a node knows the lead's own key.
+        histories = chain([history], (machine.history() for machine in machines[1:]))
+        stored = (each.stored_key for each in histories if each and each.key == history.key)
+        self._key = next(filter(None, stored), history.key)
+
+        earlier = self._unfinished.return_to if self._unfinished else ""
+        self._last_success = earlier or self._record.current
+        """The current release, unless its command failed after it had been accepted."""
         self._variables_hash = self._record.variables
-        """The hash of the ``--env-file`` that is in force once this deploy has succeeded."""
+        """The hash of the ``--env-file`` that is in force once the release is recorded."""
         self._env_paths = _env_paths(project, self._lead.env_paths())
         self._folder = ""
         self._discarded = list[Receiver]()
@@ -118,9 +138,16 @@ class Shipment:
         Raises:
             BuildFailed: The build has failed. The machines are unchanged.
         """
+        try:
+            return self._prepare()
+        except WaypostError:
+            self._advise(self._record)
+            raise
+
+    def _prepare(self) -> Deploy:
         if self._options.is_removal:
             self._ship_for_removal()
-        elif self._is_rollback or self._options.restarted:
+        elif self._is_rollback or (self._options.restarted and self._record.current):
             self._reuse_release()
         else:
             self._use_variables(self._project.text)
@@ -139,6 +166,11 @@ class Shipment:
                 "The registry and the first machine have missed a deploy. Begin --ssh with a "
                 "machine that had a node in the latest deploy."
             )
+
+        is_plain_rollback = self._is_rollback and not self._to
+        plan = deploy._plan
+        if is_plain_rollback and self._folder == self._record.current and _is_idle(plan):
+            raise self._idle_rollback()
         return deploy
 
     def run(self, deploy: Deploy) -> bool:
@@ -148,6 +180,8 @@ class Shipment:
                 machine.store_variables(self._variables_hash)
 
         has_succeeded = deploy.run()
+        if not has_succeeded:
+            self._advise(deploy.record)
         try:
             self._clean_up(deploy.record, has_succeeded=has_succeeded)
         except WaypostError as error:
@@ -175,7 +209,7 @@ class Shipment:
         variables = self._project.variables
         configuration = configuration_in(Path(DEFAULT_FILE), text)
         if variables is not None:
-            self._variables_hash = hash_of(variables, self._history.key)
+            self._variables_hash = hash_of(variables, self._key)
 
         for name, machine in self._machines.items():
             is_lead = machine is self._lead
@@ -188,7 +222,7 @@ class Shipment:
     def _reuse_release(self) -> None:
         """Choose the release of a rollback or a restart, and check that all machines have it."""
         if self._is_rollback:
-            self._folder = rollback_target(self._record, self._history.unfinished)
+            self._folder = _rollback_target(self._record, self._unfinished, self._to)
         else:
             self._folder = safeguards.restarted_release(self._record)
 
@@ -203,14 +237,35 @@ class Shipment:
                     "its files, and deploy them without --rollback and --restart."
                 )
 
+        if self._is_rollback:
+            if self._folder == self._record.current and not self._to:
+                title += ", because the latest command did not succeed"
+            self._reporter.note(f"The target is {title}.")
+            self._mark_unfinished(return_to=self._folder)
         self._use_variables(self._lead.file_of(self._folder))
-        if not self._is_rollback:
-            return
 
-        if self._folder == self._record.current:
-            title += ", because the latest command did not succeed"
-        self._reporter.note(f"This returns to {title}.")
-        self._mark_unfinished(return_to=self._folder)
+    def _idle_rollback(self) -> Rejected:
+        advice = "No earlier release is known. Check out the files that you want, and deploy them."
+        if previous := _previous_release(self._record):
+            advice = f"To go further back, run: {self._rollback_command(previous)}"
+        return Rejected(
+            f"This rollback would change nothing, because {PurePosixPath(self._folder).name} "
+            f"already runs. {advice}"
+        )
+
+    def _rollback_command(self, folder: str) -> str:
+        options = self._options
+        words = ["waypost", "deploy"]
+        if options.ssh_targets:
+            words += "--ssh", ",".join(options.ssh_targets)
+        if options.environment:
+            words += "--namespace", options.environment
+        for machine in options.without:
+            words += "--without", machine
+
+        project = self._project.folder
+        words += "--from", "." if project == Path.cwd() else str(project)
+        return shlex.join([*words, "--rollback", "--to", PurePosixPath(folder).name])
 
     def _ship_for_removal(self) -> None:
         """Ship only services.toml, so that a removal needs no release on the machines."""
@@ -236,14 +291,8 @@ class Shipment:
         return files
 
     def _ship(self, files: Selection) -> None:
-        name = self._name_release(f"{files.digest} {self._lead.build_hash(self._history.key)}")
-        if (self._folder, self._variables_hash) != (self._record.current, self._record.variables):
-            # The current release may be that of a command that failed after it had been accepted.
-            earlier = _still_unfinished(self._record, self._history.unfinished)
-            if earlier and earlier.return_to != earlier.target:
-                self._mark_unfinished(return_to=earlier.return_to)
-            else:
-                self._mark_unfinished(return_to=self._record.current)
+        name = self._name_release(f"{files.digest} {self._lead.build_hash(self._key)}")
+        self._mark_unfinished(return_to=self._last_success)
 
         lacking = self._machines_without(name)
         if not lacking:
@@ -347,6 +396,19 @@ class Shipment:
 
     # After the deploy
 
+    def _advise(self, record: ApplicationRecord) -> None:
+        """Say how to undo a failed command, and those that have failed before it."""
+        last = self._last_success
+        if self._is_rollback or self._options.is_dry or not last:
+            return
+
+        has_changed = self._folder != last and _placements(record) != _placements(self._record)
+        if has_changed or {record.current, *record.unfinished} != {last}:
+            self._reporter.note(f"To roll back, run: {self._rollback_command(last)}")
+        else:
+            name = PurePosixPath(last).name
+            self._reporter.note(f"The release is still {name}, so nothing needs a rollback.")
+
     def _clean_up(self, record: ApplicationRecord, *, has_succeeded: bool) -> None:
         machines = self._machines
         if has_succeeded and self._options.is_removal:
@@ -362,29 +424,30 @@ class Shipment:
             if names := listed(PurePosixPath(path).name for paths in deleted for path in paths):
                 self._reporter.note(f"Deleted old releases: {names}")
 
-        # A program that stays unhealthy must not keep every rollback at the same release.
-        has_repeated_rollback = (
-            self._is_rollback
-            and self._folder == self._record.current
-            and record.completed == record.deploy
-        )
         # After a failed write, either the old record or the new one may be in force.
         in_force = (
             [record.variables] if has_succeeded else [record.variables, self._record.variables]
         )
         for machine in machines.values():
             machine.keep_variables(in_force)
-        if has_succeeded or has_repeated_rollback:
+        if has_succeeded:
             for machine in reversed(machines.values()):  # A rollback reads the first one's mark.
                 machine.mark_unfinished(None)
 
 
-def rollback_target(record: ApplicationRecord, unfinished: Unfinished | None) -> str:
+def _rollback_target(record: ApplicationRecord, unfinished: Unfinished | None, to: str) -> str:
     """Return the folder that ``--rollback`` deploys, or raise ``Rejected``."""
     if not record.current:
         raise Rejected(f"No deploy of {record.source} has succeeded. Deploy it without --rollback.")
 
-    if unfinished := _still_unfinished(record, unfinished):
+    if to:
+        for release in reversed(record.releases):
+            if release.is_accepted and to in (release.folder, PurePosixPath(release.folder).name):
+                return release.folder
+        names = ", ".join(PurePosixPath(folder).name for folder in kept_releases(record))
+        raise Rejected(f"{record.source} has no accepted release {to!r}. Choose from {names}.")
+
+    if unfinished:
         return unfinished.return_to or record.current
     if record.deploy > record.completed:
         return record.current
@@ -398,17 +461,30 @@ def rollback_target(record: ApplicationRecord, unfinished: Unfinished | None) ->
     return previous
 
 
-def kept_releases(record: ApplicationRecord) -> list[str]:
-    """Return the folders that stay after a success. A machine also keeps those that it uses."""
-    accepted = [release.folder for release in record.releases if release.is_accepted]
-    return [*accepted[-_KEPT_RELEASES:], record.current, _previous_release(record)]
-
-
 def _still_unfinished(record: ApplicationRecord, mark: Unfinished | None) -> Unfinished | None:
-    """Return a machine's mark, unless other deploys have succeeded without that machine."""
-    if mark and (mark.completed == record.completed or mark.target == record.current):
+    """Return a machine's mark, without its release if later deploys have been recorded."""
+    if mark is None or mark.completed == record.completed or mark.target == record.current:
         return mark
-    return None
+    return Unfinished()
+
+
+def _is_idle(plan: Plan) -> bool:
+    """Return True if a plan starts and stops nothing."""
+    for step in plan.steps:
+        stops = any(not step.old[machine].runs_once for machine in step.leaving)
+        if step.batches or step.pausing or stops:
+            return False
+    return True
+
+
+def _placements(record: ApplicationRecord) -> set[tuple[str, str, str, int]]:
+    """Return what should run on each machine, without the one-time jobs."""
+    placements = set[tuple[str, str, str, int]]()
+    for machine, names in machines_of(record).items():
+        for name in names:
+            placement = record.programs[name].machines[machine]
+            placements.add((machine, name, placement.version, placement.replicas))
+    return placements
 
 
 def _previous_release(record: ApplicationRecord) -> str:

@@ -1,10 +1,13 @@
 """What should run on each machine and what does, as the diagnostic requests return it."""
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.native.applications import ApplicationRecord
 from waypost.model import Health
+
+_KEPT_RELEASES: Final = 5
 
 ReplicaState = Health | Literal["running", "silent"]
 PlacementState = Literal[
@@ -78,6 +81,10 @@ class ApplicationHealth(msgspec.Struct, frozen=True):
     """The programs in the order of their machines, and then of their names."""
     is_unfinished: bool = False
     """Whether a deploy has ended after replacing only some of the programs."""
+    release: str = ""
+    """The name of the current release, or "" if there is none."""
+    releases: list[str] = []
+    """The names of the latest accepted releases, newest first, for ``--rollback --to``."""
 
 
 class ApplicationList(msgspec.Struct, frozen=True):
@@ -87,3 +94,11 @@ class ApplicationList(msgspec.Struct, frozen=True):
     """The applications in the order of their names."""
     is_cut_off: bool
     """Whether the node is cut off from its cluster, so that the states may be outdated."""
+
+
+def kept_releases(record: ApplicationRecord) -> list[str]:
+    """Return the folders that the machines keep for a rollback, newest first."""
+    accepted = [release.folder for release in reversed(record.releases) if release.is_accepted]
+    previous = [release.previous for release in record.releases if release.folder == record.current]
+    folders = *accepted[:_KEPT_RELEASES], record.current, *previous
+    return list(dict.fromkeys(filter(None, folders))) if record.current else []

@@ -14,6 +14,7 @@ import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from operator import attrgetter
+from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -34,6 +35,7 @@ from waypost._protocol.native.placements import (
     PlacementState,
     ReplicaGroup,
     ReplicaState,
+    kept_releases,
 )
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.configuration.applications import Replica, is_deploying, replicas_of
@@ -119,7 +121,14 @@ class _Comparison:
 
         placements.sort(key=attrgetter("machine", "program"))
         is_unfinished = bool(self._record.unfinished) and not self._is_deploying
-        return ApplicationHealth(self._record.source, self._is_deploying, placements, is_unfinished)
+        return ApplicationHealth(
+            self._record.source,
+            self._is_deploying,
+            placements,
+            is_unfinished,
+            release=PurePosixPath(self._record.current).name,
+            releases=[PurePosixPath(folder).name for folder in kept_releases(self._record)],
+        )
 
     def _is_declared(self, program: RecordedProgram) -> bool:
         """Return True unless a program was pruned, or another source has taken its name."""

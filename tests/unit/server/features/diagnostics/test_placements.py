@@ -21,6 +21,7 @@ from tests.support.nodes import LocalServer, running_server
 from tests.unit.server.api.tokens import act_as, enforce
 from tests.virtual.deployment import advance
 from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.applications import RecordedRelease
 from waypost._protocol.native.commands import (
     Apply,
     Attach,
@@ -387,6 +388,16 @@ async def test_partial_release_is_shown_once_its_deploy_has_ended(
     [application] = (await server.features.diagnostics.applications()).applications
 
     assert application.is_unfinished != is_deploying
+
+
+async def test_accepted_releases_are_listed_by_name(server: LocalServer) -> None:
+    releases = [RecordedRelease(folder=f"/srv/r{n}", is_accepted=n < 8) for n in range(1, 9)]
+    await store_record(server, shop(current="/srv/r1", releases=tuple(releases)))
+
+    [application] = (await server.features.diagnostics.applications()).applications
+
+    assert application.release == "r1"
+    assert application.releases == ["r7", "r6", "r5", "r4", "r3", "r1"]
 
 
 async def test_program_that_keeps_crashing_is_unhealthy(server: LocalServer) -> None:
