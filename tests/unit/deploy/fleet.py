@@ -75,6 +75,8 @@ class Registry:
         """The programs of other applications that call each service."""
         self.traffic: Callable[[str], RecentCalls | None] = lambda _: RecentCalls(False, [])
         """Returns the latest calls of a service."""
+        self.shares = dict[str, dict[str, float]]()
+        """The split of each service that has one."""
         self.tokens = dict[tuple[str, str], str]()
         self.record: ApplicationRecord | None = None
         self._issued = 0
@@ -123,6 +125,13 @@ class Registry:
 
     async def prepare(self, canaries: Collection[str]) -> None:
         self._receive("prepare", list(canaries))
+
+    async def splits(self) -> dict[str, dict[str, float]]:
+        return {name: shares for name, shares in self.shares.items() if shares}
+
+    async def set_split(self, name: str, shares: Mapping[str, float]) -> None:
+        self._receive("split", (name, {self._fleet.plain(each): shares[each] for each in shares}))
+        self.shares[name] = dict(shares)
 
     async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> bool:
         self._receive("forget", (name, self._fleet.plain(version), is_canary))

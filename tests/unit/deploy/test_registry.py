@@ -160,6 +160,22 @@ def _keep_identity_in_use(monkeypatch: pytest.MonkeyPatch, name: str, duration_s
     monkeypatch.setattr(entry_client, "request_configuration", send)
 
 
+async def test_splits_are_read_replaced_and_ended(secured_shop: _Shop) -> None:
+    registry = await secured_shop.begin(FIRST)
+    assert await registry.splits() == {}
+
+    await registry.set_split("eu.api", {"1": 90, "2": 10})
+    assert await registry.splits() == {"eu.api": {"1": 90, "2": 10}}
+
+    await registry.set_split("eu.api", {})
+    assert await registry.splits() == {}
+
+
+@pytest.mark.usefixtures("canary")
+async def test_rollout_is_no_split(shop: _Shop) -> None:
+    assert await shop.registry().splits() == {}
+
+
 async def test_nodes_are_counted(shop: _Shop) -> None:
     assert await shop.registry().count_nodes() == 1
 

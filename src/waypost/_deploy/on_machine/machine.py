@@ -311,6 +311,12 @@ class Machine:
     def foreign_callers(self, services: list[str]) -> dict[str, list[str]]:
         return asyncio.run(self._registry.foreign_callers(services))
 
+    def splits(self) -> dict[str, dict[str, float]]:
+        return asyncio.run(self._registry.splits())
+
+    def set_split(self, name: str, shares: dict[str, float]) -> None:
+        asyncio.run(self._registry.set_split(name, shares))
+
     def forget_attempt(self, name: str, version: str, is_canary: bool) -> bool:
         return asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
 

@@ -184,6 +184,24 @@ class DeployRegistry:
         """
         await write_application(self._server, record, after, departures)
 
+    # Splits
+
+    async def splits(self) -> dict[str, dict[str, float]]:
+        """Return the shares of the versions, for each of the file's services that has a split."""
+        async with self._connect() as registry:
+            shares = {split.service: split.shares for split in (await registry.splits()).splits}
+
+        names = self._declared_names.items()
+        return {name: dict(shares[service]) for name, service in names if shares.get(service)}
+
+    async def set_split(self, name: str, shares: Mapping[str, float]) -> None:
+        """Replace a service's split, or end it if there are no shares."""
+        async with self._connect() as registry:
+            if shares:
+                await registry.split(self._declared_names[name], shares)
+            else:
+                await registry.remove_split(self._declared_names[name])
+
     # Judging the new versions
 
     async def forget_attempt(self, name: str, version: str, *, is_canary: bool) -> bool:
