@@ -91,6 +91,12 @@ def two_releases(fleet: Fleet, text: str = service("api"), per_s: float = 10) ->
     return Caller(fleet, "api", "web", per_s=per_s)
 
 
+def switch_s(fleet: Fleet) -> float:
+    """Return how long the latest deploy took to stop the last old replica."""
+    stops_s = [fleet.times_s[event] for event in fleet.events if event.startswith("stop")]
+    return max(stops_s) - (fleet.now_s - fleet.elapsed_s)
+
+
 def test_rollback_that_fails_its_calls_keeps_the_old_replicas_and_can_be_repeated(
     fleet: Fleet,
 ) -> None:
@@ -230,15 +236,20 @@ def test_minority_of_failures_is_accepted(fleet: Fleet) -> None:
     caller.run()
 
     assert fleet.deploy("r1")
-    assert fleet.elapsed_s == WATCH_S
+    assert switch_s(fleet) == WATCH_S
 
 
-@pytest.mark.parametrize(("per_s", "seconds"), [(0, 0), (0.5, WATCH_S), (10, 4)])
-def test_wait_ends_with_the_evidence(fleet: Fleet, per_s: float, seconds: float) -> None:
+@pytest.mark.parametrize(
+    ("per_s", "seconds", "total_s"), [(0, 0, 0), (0.5, WATCH_S, 19), (10, 4, 9)]
+)
+def test_wait_ends_with_the_evidence(
+    fleet: Fleet, per_s: float, seconds: float, total_s: float
+) -> None:
     two_releases(fleet, per_s=per_s).run()
 
     assert fleet.deploy("r1")
-    assert fleet.elapsed_s == seconds
+    assert switch_s(fleet) == seconds
+    assert fleet.elapsed_s == total_s  # The final look needs a report from after the switch.
 
 
 def test_machines_that_take_turns_share_one_wait(fleet: Fleet) -> None:
@@ -246,7 +257,7 @@ def test_machines_that_take_turns_share_one_wait(fleet: Fleet) -> None:
     Caller(fleet, "api", per_s=0.5).run()
 
     assert fleet.deploy("r1", restart="api")
-    assert fleet.elapsed_s == WATCH_S
+    assert switch_s(fleet) == WATCH_S
 
 
 def test_registry_that_returns_no_calls_causes_a_warning(fleet: Fleet) -> None:
@@ -255,3 +266,68 @@ def test_registry_that_returns_no_calls_causes_a_warning(fleet: Fleet) -> None:
 
     assert fleet.deploy("r1")
     assert any("has not returned its calls" in line for line in fleet.output)
+
+
+def pinned_front_end(fleet: Fleet) -> Caller:
+    """Run r1, and write r2, in which only api changes."""
+    text = service("api") + service("web", calls=["api"], version="1")
+    fleet.install("r1", text)
+    fleet.release("r2", text)
+    return Caller(fleet, "web")
+
+
+@pytest.mark.parametrize("lead_s", [15, 17, 19.5])
+def test_service_that_keeps_its_version_and_breaks_fails_the_deploy(
+    fleet: Fleet, lead_s: float
+) -> None:
+    caller = pinned_front_end(fleet)
+    caller.fails = lambda _: "api r1" not in fleet.m1.running
+    caller.run(lead_s)
+
+    assert not fleet.deploy("r2")
+
+    assert any(line.startswith("web 1: not healthy. 50 of its 50") for line in fleet.output)
+
+
+def test_service_has_time_to_recover(fleet: Fleet) -> None:
+    caller = pinned_front_end(fleet)
+    caller.run(15)
+    caller.fails = lambda _: fleet.elapsed_s <= WATCH_S
+
+    assert fleet.deploy("r2"), fleet.output
+
+
+def test_service_with_its_own_version_that_failed_before_is_only_named(fleet: Fleet) -> None:
+    caller = pinned_front_end(fleet)
+    caller.fails = lambda _: True
+    caller.run()
+
+    assert fleet.deploy("r2")
+
+    assert any(line.startswith("Warning: web 1 already failed before") for line in fleet.output)
+
+
+def test_repetition_of_now_fails_until_the_calls_work(fleet: Fleet) -> None:
+    caller = two_releases(fleet)
+    caller.fails = lambda title: title == "api r1"
+    caller.run()
+    assert not fleet.deploy("r1", now=True)
+
+    assert not fleet.deploy("r1", now=True)
+
+    caller.fails = lambda _: False
+    caller.run()
+    assert fleet.deploy("r1", now=True)
+    assert fleet.elapsed_s == 0
+
+
+def test_version_that_breaks_after_its_canary_fails_the_deploy(fleet: Fleet) -> None:
+    fleet.install("r1", service("api"))
+    fleet.release("r2", service("api"), api="canary")
+    caller = Caller(fleet, "api")
+    caller.fails = lambda _: "api r1" not in fleet.m1.running
+    caller.run()
+
+    assert not fleet.deploy("r2")
+
+    assert any(line.startswith("api r2: not healthy.") for line in fleet.output)

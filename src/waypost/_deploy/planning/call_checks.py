@@ -1,10 +1,11 @@
-"""Judges by its calls a service's new version that no canary has measured.
+"""Judges by their calls each new version that has had no canary, and finally all services.
 
 A health check usually tests no dependency, so a version with an outdated password is healthy and
 fails every call. A rollback or a restart must be quick, so only such a gross fault is looked for.
 """
 
-from collections.abc import Iterable, Sequence
+import math
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from waypost._deploy.planning.context import DeployContext
@@ -20,6 +21,7 @@ _AVOIDED_CALLS: Final = 2 * SAMPLE_MIN
 _NOW_S: Final = REPORT_S / 2
 """The age of the reports that show the present, which are at most one from each caller."""
 _WAITING: Final = "Waiting for reports on its calls."
+_REPLACED: Final = "It has replaced the old version."
 
 _Finding = Literal["works", "fails", "both fail", "unknown"]
 
@@ -35,6 +37,11 @@ class _Count(NamedTuple):
     @property
     def is_failing(self) -> bool:
         return self.failed >= SAMPLE_MIN and self.share > 0.5
+
+    @property
+    def is_working(self) -> bool:
+        """Whether a sample has mostly succeeded, or fewer calls have all succeeded."""
+        return self.share <= 0.5 if self.calls >= SAMPLE_MIN else self.calls > 0 and not self.failed
 
 
 class _Comparison(NamedTuple):
@@ -73,14 +80,12 @@ class _Comparison(NamedTuple):
 class _Watch(NamedTuple):
     """A version that the deploy has gone on with."""
 
-    step: Step
-    started_s: float
     comparison: _Comparison
     finding: _Finding
 
 
 class CallChecks:
-    """Watches the calls of the new versions, beside the old ones and at the end of the deploy."""
+    """Watches the calls of a deploy's services. Create it before the first change."""
 
     def __init__(self, context: DeployContext) -> None:
         self._context = context
@@ -88,6 +93,8 @@ class CallChecks:
         self._reporter = context.reporter
         self._watches = dict[tuple[str, str], _Watch]()
         """The latest result for each program and version."""
+        self._services = [step for step in context.plan.steps if step.kind == "service"]
+        self._failed_before = set(self._failing_pinned_versions())
 
     def before_stop(self, step: Step) -> RecentCalls | None:
         """Return the calls of a service whose old replicas will not run beside the new ones."""
@@ -126,23 +133,57 @@ class CallChecks:
         return " ".join(str(watch.comparison) for watch in watches if watch.comparison.new.calls)
 
     def check_accepted(self) -> Waiting[bool]:
-        """Return False if a new version fails its calls, now that the whole release runs."""
-        deadline_s = self._clock.now() + WATCH_S
+        """Return False if a service fails its calls, now that the whole release runs."""
+        steps = self._context.plan.steps
+        has_changed = any(step.starts_replicas or step.leaving or step.pausing for step in steps)
+        # A report covers the calls since the previous one, which may precede the last change.
+        since_s = self._clock.now() + REPORT_S if has_changed else -math.inf
+        deadline_s = max(since_s, self._clock.now()) + WATCH_S
 
         do_all_work = True
-        for (name, version), watch in self._watches.items():
-            latest = yield from self._look_again(watch, version, deadline_s)
-            if latest.finding in ("works", "unknown"):
+        for step in self._services:
+            for version in sorted(set(step.versions.values())):
+                count = yield from self._await_latest(step.name, version, since_s, deadline_s)
+                do_all_work &= self._conclude(step, version, count)
+        return do_all_work
+
+    def _conclude(self, step: Step, version: str, count: _Count) -> bool:
+        """Report a version that fails its calls, and return False if the deploy must fail."""
+        watch = self._watches.get((step.name, version))
+        comparison = _Comparison(count, watch.comparison.old if watch else _Count())
+        if watch and watch.finding == "fails" and not count.is_working:
+            comparison = watch.comparison  # No later call shows that it has recovered.
+        elif not count.is_failing:
+            return True
+
+        log = f"Log: {self._context.logs_command(step.name)}"
+        if (step.name, version) in self._failed_before:
+            self._reporter.warning(
+                f"{step.name} {version} already failed before this deploy. {comparison} {log}"
+            )
+            return True
+
+        if watch is None:
+            advice = "Check the services that it calls, and deploy a fix or roll back."
+        elif comparison.finding(is_final=True) == "both fail":
+            advice = f"{_REPLACED} Check the services and the secrets that both versions use."
+        else:
+            advice = f"{_REPLACED} {self._advice()}"
+        self._reporter.result(step.name, version, "not healthy", f"{comparison} {advice} {log}")
+        return False
+
+    def _failing_pinned_versions(self) -> Iterator[tuple[str, str]]:
+        """Yield each service that keeps a ``version`` of its own, and fails its calls now."""
+        for step in self._services:
+            kept = step.old_versions.intersection(step.versions.values())
+            if not (kept and step.spec and step.spec.version != ""):
                 continue
 
-            do_all_work = False
-            advice = self._advice()
-            if latest.finding == "both fail":
-                advice = "Check the services and the secrets that both versions use."
-            log = self._context.logs_command(name)
-            why = f"{latest.comparison} It has replaced the old version. {advice} Log: {log}"
-            self._reporter.result(name, version, "not healthy", why)
-        return do_all_work
+            recent = self._context.fleet.lead.calls(step.name)
+            for version in kept:
+                rows = _of_version(recent.versions if recent else (), version, math.inf)
+                if _latest(rows, _NOW_S).is_failing:
+                    yield step.name, version
 
     def _await_finding(
         self,
@@ -171,38 +212,31 @@ class CallChecks:
             is_final = not was_called or now_s >= began_s + patience_s
             finding = comparison.finding(is_final=is_final)
             if is_final or finding != "unknown":
-                return _Watch(step, started_s, comparison, finding)
+                return _Watch(comparison, finding)
 
             self._context.progress.show(f"{step.name} {version}", _WAITING)
             yield None
 
-    def _look_again(self, watch: _Watch, version: str, deadline_s: float) -> Waiting[_Watch]:
-        """Judge a version that gets all calls now by its latest ones.
+    def _await_latest(
+        self, name: str, version: str, since_s: float, deadline_s: float
+    ) -> Waiting[_Count]:
+        """Count a version's latest calls, of those that were reported after ``since_s``.
 
-        A failing version has until the deadline to recover, because a later step may have stopped
-        or repaired its dependency. One that was avoided, as by a split, has as long to get calls.
+        A failing version has until the deadline to recover, because a step may have stopped or
+        repaired its dependency.
         """
-        if watch.finding == "fails":
-            return watch
-
-        earlier = watch.comparison
-        is_suspect = earlier.is_avoided or earlier.new.share > 0.5
-        while recent := self._context.fleet.lead.calls(watch.step.name):
+        count = _Count()
+        while recent := self._context.fleet.lead.calls(name):
             if not recent.is_called:  # Its last calls may be from before a repair.
-                return watch._replace(finding="unknown")
+                return _Count()
 
             now_s = self._clock.now()
-            rows = _of_version(recent.versions, version, now_s - watch.started_s)
-            comparison = _Comparison(_latest(rows, _NOW_S), earlier.old)
-            finding = comparison.finding(is_final=True)
-            watch = watch._replace(comparison=comparison, finding=finding)
-
-            is_settled = finding == "works" or (finding == "unknown" and not is_suspect)
-            if is_settled or now_s >= deadline_s:
+            count = _latest(_of_version(recent.versions, version, now_s - since_s), _NOW_S)
+            if count.is_working or now_s >= deadline_s:
                 break
-            self._context.progress.show(f"{watch.step.name} {version}", _WAITING)
+            self._context.progress.show(f"{name} {version}", _WAITING)
             yield None
-        return watch
+        return count
 
     def _advice(self) -> str:
         place = self._context.fleet.env_file
