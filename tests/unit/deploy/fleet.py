@@ -71,6 +71,7 @@ class Registry:
         self.refuses_machines = False
         self.warnings: tuple[str, ...] = ()
         self.unenforced = ""
+        self.enforced = set[str]()
         self.callers = dict[str, list[str]]()
         """The programs of other applications that call each service."""
         self.traffic: Callable[[str], RecentCalls | None] = lambda _: RecentCalls(False, [])
@@ -90,6 +91,9 @@ class Registry:
     async def foreign_callers(self, services: Collection[str]) -> dict[str, list[str]]:
         self._receive("callers", list(services))
         return {service: names for service, names in self.callers.items() if service in services}
+
+    async def enforced_services(self, services: Collection[str]) -> list[str]:
+        return sorted(self.enforced.intersection(services))
 
     async def clear(self, *, anyway: bool) -> None:
         self._receive("clear", anyway)

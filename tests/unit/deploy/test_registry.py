@@ -879,6 +879,13 @@ async def test_callers_are_the_other_identities_that_name_a_service(shop: _Shop)
     assert callers == {"eu/api": ["feed of blog", "local of blog", "the identity gateway"]}
 
 
+async def test_enforced_services_include_those_of_other_files(secured_shop: _Shop) -> None:
+    await secured_shop.deploy('services.ledger = { mtls = "enforced", run.command = "a" }', "blog")
+    registry = secured_shop.registry('services.api = { mtls = "enforced", run.command = "a" }')
+
+    assert await registry.enforced_services(["api", "ledger", "unknown"]) == ["api", "ledger"]
+
+
 @pytest.mark.parametrize("is_rejected", [False, True])
 @pytest.mark.open_registry("It lists all identities.")
 async def test_removal_leaves_no_entry_and_no_rollout(

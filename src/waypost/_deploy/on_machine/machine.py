@@ -317,6 +317,9 @@ class Machine:
     def set_split(self, name: str, shares: dict[str, float]) -> None:
         asyncio.run(self._registry.set_split(name, shares))
 
+    def enforced_services(self, services: list[str]) -> list[str]:
+        return asyncio.run(self._registry.enforced_services(services))
+
     def forget_attempt(self, name: str, version: str, is_canary: bool) -> bool:
         return asyncio.run(self._registry.forget_attempt(name, version, is_canary=is_canary))
 

@@ -156,6 +156,19 @@ class DeployRegistry:
                 callers.setdefault(service, []).append(caller)
         return {service: sorted(names) for service, names in callers.items()}
 
+    async def enforced_services(self, services: Collection[str]) -> list[str]:
+        """Return those of some services that have enforced mutual TLS once the file is applied."""
+        enforced = list[str]()
+        for service in services:
+            entry = self._file_entries.get(("services", service))
+            setting: str | None = entry.mtls if isinstance(entry, DeclaredService) else None
+            if not setting:
+                state = await request_protection(self._server, ProtectionRequest(service))
+                setting = state.setting
+            if setting == "enforced":
+                enforced.append(service)
+        return enforced
+
     async def count_nodes(self) -> int:
         status = (await read_status(self._server))[0]
         return len(status.members)
