@@ -13,7 +13,7 @@ program. Variables come only from ``.env``, because a unit does not have those o
 import re
 import stat
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
@@ -103,10 +103,12 @@ def read_release(
     is_removal: bool = False,
     shipped: Shipped | None = None,
     root: Path = Path("/"),
+    placements: Mapping[str, tuple[str, ...]] | None = None,
 ) -> ReleaseFolder:
     """Read and check a release folder for an environment, or raise ``Invalid`` or ``Rejected``.
 
-    A removal is the deploy of a release without any programs or entries.
+    A removal is the deploy of a release without any programs or entries. ``placements`` replaces
+    the ``machines`` of some programs.
     """
     folder = _resolved(Path(path))
     env_path = folder / env_file_name(environment)
@@ -144,6 +146,8 @@ def read_release(
         earlier = [names[other] for other in prerequisites[full_name]]
         followed = order.followed_services(configuration.programs, full_name)
         spec = _spec_of(written, full_name, earlier, env_variables)
+        if placements and name in placements:
+            spec = replace(spec, machines=placements[name])
         specs[name] = replace(spec, follows=tuple(sorted(names[other] for other in followed)))
 
         if specs[name].is_placed_on(machine):
