@@ -390,3 +390,29 @@ def test_origin_is_the_last_part_without_credentials(project: Path, url: str, na
     assert origin_of(project) == ""
     git(project, "remote", "add", "origin", url)
     assert origin_of(project) == name
+
+
+@pytest.mark.parametrize("has_git", [False, True])
+def test_copies_of_secrets_stay_behind(project: Path, *, has_git: bool) -> None:
+    if has_git:
+        commit(project)
+    copies = [
+        *("production.env~", ".production.env.swp", "#.env#", "old/Staging.env.bak", ".env-old"),
+        *("old/keys.txt", "keys.txt2", "prod.bak", "dist/.env~"),
+    ]
+    others = {"products.py", "app.environment.ts", "prod/a.py", "dist/node_modules/process.env.js"}
+    write(project, "keys.txt", *copies, *others)
+
+    # The file of an earlier deploy may be gone, while its backup is not.
+    selected = select(project, ["dist"], project / "keys.txt", print, [project / "gone/prod"])
+
+    assert names(selected) == others
+    [left_out] = [line for line in selected.notes if line.startswith("Left out by name: ")]
+    assert set(left_out.partition(": ")[2].split(", ")) == set(copies)
+
+
+def test_name_of_a_pipe_keeps_no_file_behind(project: Path) -> None:
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb"):
+        write(project, f"chunk-{reader}.js")
+        assert names(chosen(project, env_file=Path(f"/dev/fd/{reader}"))) == {f"chunk-{reader}.js"}

@@ -9,6 +9,7 @@ reading a small file. No link is ever followed.
 
 import hashlib
 import os
+import re
 import stat
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -98,7 +99,7 @@ def select(
         Invalid: The release would be incomplete, a link leads out of it, or Git fails.
     """
     env_files = [*([env_file] if env_file else []), *filter(Path.is_file, earlier_env_files)]
-    selector = _Selector(folder, env_files, progress)
+    selector = _Selector(folder, env_files, _pattern_of([*env_files, *earlier_env_files]), progress)
     try:
         return selector.select([os.fsencode(path) for path in include])
     except OSError as error:
@@ -107,6 +108,20 @@ def select(
             f"Cannot read {path} ({error.strerror}). Make it readable, or keep it out of the "
             "release."
         ) from None
+
+
+def _pattern_of(env_files: Sequence[Path]) -> re.Pattern[bytes]:
+    """Match the lowercase names that editors and people give to copies of files with secrets."""
+    patterns = [rb"\.env(?![a-z])"]
+    for file in env_files:
+        for path in file.absolute(), file.resolve():
+            if str(path.parent) in ("/dev", "/dev/fd") or path.is_relative_to("/proc"):
+                continue  # A name such as "stdin" or "63" belongs to a pipe.
+
+            name = os.fsencode(path.name).lower()
+            # A plain word, such as "prod", must not match "products.py".
+            patterns.append(rb"(?<![a-z])%s(?![a-z])" % name if name.isalpha() else re.escape(name))
+    return re.compile(b"|".join(patterns))
 
 
 class _Rule(NamedTuple):
@@ -129,8 +144,13 @@ class _Selector:
     """The state of one selection."""
 
     def __init__(
-        self, folder: Path, env_files: Sequence[Path], progress: Callable[[str], None]
+        self,
+        folder: Path,
+        env_files: Sequence[Path],
+        copy_pattern: re.Pattern[bytes],
+        progress: Callable[[str], None],
     ) -> None:
+        self._copy_pattern = copy_pattern
         self._folder = folder
         self._root = os.fsencode(folder.absolute()) + b"/"
         self._env_inodes = {inode for file in env_files for inode in _inodes_of(file)}
@@ -325,6 +345,8 @@ class _Selector:
     def _leaves_out(self, path: bytes, status: os.stat_result, rule: _Rule) -> bool:
         """Apply a rule to a path that is not vouched for, and note the path if it is left out."""
         reason = rule.reason_against(path, status.st_mode)
+        if reason is None and not stat.S_ISDIR(status.st_mode) and self._may_be_copy(path):
+            reason = "name"
         if reason is None:
             return False
 
@@ -333,6 +355,12 @@ class _Selector:
         else:
             self._left_out[path] = "env_file" if self._is_env_file(status) else reason
         return True
+
+    def _may_be_copy(self, path: bytes) -> bool:
+        """Return whether a file's name suggests a copy of secrets, such as an editor's backup."""
+        *folders, name = path.lower().split(b"/")
+        # An included library needs its files, such as process.env.js.
+        return bool(self._copy_pattern.search(name)) and set(folders).isdisjoint(_LIBRARY_FOLDERS)
 
     def _is_env_file(self, status: os.stat_result) -> bool:
         return (status.st_dev, status.st_ino) in self._env_inodes
