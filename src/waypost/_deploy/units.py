@@ -35,6 +35,7 @@ RESTRICTIONS: Final = (
     "NoNewPrivileges=yes",
     "RestrictSUIDSGID=yes",
     "PrivateTmp=yes",
+    "TemporaryFileSystem=/dev/shm:mode=1777,nosuid",
     "ProtectSystem=strict",
     "ProtectHome=read-only",
     "ProtectProc=invisible",

@@ -47,6 +47,7 @@ LimitNOFILE=65536
 NoNewPrivileges=yes
 RestrictSUIDSGID=yes
 PrivateTmp=yes
+TemporaryFileSystem=/dev/shm:mode=1777,nosuid
 ProtectSystem=strict
 ProtectHome=read-only
 ProtectProc=invisible
