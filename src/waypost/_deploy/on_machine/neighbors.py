@@ -6,7 +6,7 @@ so the rules exist before a program starts. A proxy could not refuse neighbors b
 Linux forgets the user of a socket that has sent its data and closed.
 
 The *guard* is a unit that loads the rules before the programs of a boot start, and again when a
-reload of the firewall has removed them. It runs no code of Waypost or of a release.
+reload of the firewall has removed or changed them. It runs no code of Waypost or of a release.
 """
 
 import re
@@ -36,8 +36,14 @@ _RULES_FILE: Final = f"etc/{GUARD_NAME}.nft"
 _TABLE: Final = "inet waypost"
 _USER: Final = re.compile(r"^User=(.+)$", re.MULTILINE)
 _HEADER: Final = "# Written by Waypost, which replaces and deletes this file."
-_LOAD: Final = f"nft -f /{_RULES_FILE} && cp /{_RULES_FILE} {LOADED_FILE} || rm -f {LOADED_FILE}"
-_IS_LOADED: Final = f"nft list table {_TABLE} 2>/dev/null | grep -q reject"
+_LIST: Final = f"nft list table {_TABLE}"
+# nft prints rules in a form of its own, so the guard compares with what it printed after the load.
+_LISTED_FILE: Final = LOADED_FILE.with_name("listed")
+_LOAD: Final = (
+    f"nft -f /{_RULES_FILE} && {_LIST} >{_LISTED_FILE} && cp /{_RULES_FILE} {LOADED_FILE} "
+    f"|| rm -f {LOADED_FILE}"
+)
+_IS_LOADED: Final = f'test "$$({_LIST} 2>&1)" = "$$(cat {_LISTED_FILE})"'
 # Every program's unit starts after network-online.target. A failed load does not fail the guard,
 # which keeps trying, and holds up no program.
 _GUARD_TEXT: Final = f"""{_HEADER}
@@ -98,11 +104,19 @@ def fault(root: Path) -> str:
     if not (root / _RULES_FILE).exists() or _is_loaded(root):
         return ""
 
-    try:
-        host.run("nft", "--check", "--file", root / _RULES_FILE)
-    except Rejected as error:
-        return f"They need the package nftables, and a kernel that supports it. {error.message}"
+    if not has_nftables():
+        return "They need the package nftables, and a kernel that supports it."
     return f"See 'systemctl status {GUARD_NAME}'."
+
+
+def has_nftables() -> bool:
+    """Return True if nft and the kernel accept each kind of rule. This loads none."""
+    mark = Mark("", "", loopback_ports=(_PORTS[0],), machine_ports=(_PORTS[1],))
+    try:
+        host.run("nft", "--check", rules_text([Claim(0, mark)]))
+    except Rejected:
+        return False
+    return True
 
 
 def free_port(root: Path, taken: Collection[int]) -> int:
