@@ -32,7 +32,8 @@ _SERVED: Final = {"": Receiver, "releases.": Releases}
 """The classes whose public methods are requests, by the prefix of the requests' names."""
 _WITHOUT_MACHINE: Final = (
     "To deploy without the machine, remove it from --ssh and from each program's 'machines'. Add "
-    "--leave-data NAME for each program that had data or a volume there."
+    "--leave-data NAME for each program that had data or a volume there. To roll back without it, "
+    "remove it from --ssh, and add --without MACHINE."
 )
 
 

@@ -96,7 +96,13 @@ class Machine:
 
     # Preparing a deploy
 
-    def open_release(self, folder: str, environment: str = "", is_removal: bool = False) -> str:
+    def open_release(
+        self,
+        folder: str,
+        environment: str = "",
+        is_removal: bool = False,
+        placements: dict[str, tuple[str, ...]] | None = None,
+    ) -> str:
         """Read and check this machine's copy of the release, and return the machine's name."""
         systemd_host.require_systemd()
         self._release = read_release(
@@ -106,7 +112,10 @@ class Machine:
             is_removal=is_removal,
             shipped=self._shipped,
             root=self._root,
+            placements=placements,
         )
+        if placements and self._shipped:
+            _require_variables(self._release, self._shipped)
         self._source = self._release.source
         self._installation = Installation(self._release, self._name, self._root)
         return self._name
@@ -422,6 +431,15 @@ class Machine:
         is_open_to_others = bool(status.st_mode & 0o077)
         if is_open_to_others or status.st_uid != 0:
             raise Rejected(f"The programs might read {TOKEN_FILE}. Give it to root, with mode 600.")
+
+
+def _require_variables(release: ReleaseFolder, shipped: Shipped) -> None:
+    """Keep a program that has moved here from getting the default of a variable that is set."""
+    unsent = set(shipped.names).difference(shipped.variables)
+    for name in release.programs:
+        program = release.configuration.programs[release.declared_names[name]]
+        if lacking := sorted(program.variable_names & unsent):
+            raise Rejected(f"This machine lacks {', '.join(lacking)} for {name}. Add --env-file.")
 
 
 def _deploy_grants(programs: list[str]) -> str:
