@@ -114,6 +114,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the user has chosen its ``host``, so that a loopback address is no mistake."""
     has_data_folder: bool
     """Whether the folder for ``data = true`` exists."""
+    exposed: tuple[_Text, ...] = ()
+    """The services that neighbors could call through its ports, since nftables does not work."""
     has_user: bool = False
     """Whether a deploy has created the program's user here.
 

@@ -472,6 +472,10 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
         restarted=options.restarted,
     )
 
+    is_rollback = plan.attempt.is_rollback or (options.shipping and options.shipping.is_rollback)
+    if not (is_rollback or options.restarted):
+        safeguards.check_firewalls(fleet)
+
     # No other application may still call a service that this deploy removes.
     removed = safeguards.removed_services(plan)
     if removed and not options.anyway:

@@ -147,13 +147,34 @@ def check_location(record: ApplicationRecord, folder: str) -> None:
 
 def check_origin(record: ApplicationRecord, origin: str) -> None:
     """Raise ``Rejected`` if a project is not the one from which the application was deployed."""
-    if record.origin and origin.lower() != record.origin.lower():
-        own = f"has the Git origin {origin}" if origin else "has no Git origin"
-        raise Rejected(
-            f"The application {record.source} was deployed from the repository {record.origin}, "
-            f"but this project {own}. If it is another application, change its source. Otherwise, "
-            "add --same-application."
-        )
+    # An origin is "REPOSITORY/FOLDER". The record of 1.1.0 has only the repository.
+    repository, has_folder, folder = record.origin.partition("/")
+    own_repository, _, own_folder = origin.partition("/")
+
+    if repository and own_repository.lower() != repository.lower():
+        deployed = f"the repository {repository}"
+        own = f"has the Git origin {own_repository}" if own_repository else "has no Git origin"
+    elif has_folder and own_folder.lower() != folder.lower():
+        deployed = f"the folder {folder or '.'} of its repository"
+        own = f"is in the folder {own_folder or '.'}" if origin else "is not tracked by Git"
+    else:
+        return
+    raise Rejected(
+        f"The application {record.source} was deployed from {deployed}, but this project {own}. "
+        "If it is another application, change its source. Otherwise, add --same-application."
+    )
+
+
+def check_firewalls(fleet: Fleet) -> None:
+    """Raise ``Rejected`` if any program of a machine could call an enforced service."""
+    for machine, survey in fleet.surveys.items():
+        exposed = {service for local in survey.local.values() for service in local.exposed}
+        if exposed and (enforced := fleet.lead.enforced_services(sorted(exposed))):
+            raise Rejected(
+                f"nftables does not work on {machine}, so every program there could bypass mutual "
+                f"TLS for {listed(enforced)}. Install the package nftables on {machine}, and check "
+                "that 'nft list ruleset' works."
+            )
 
 
 def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str]) -> None:
