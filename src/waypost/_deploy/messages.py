@@ -125,6 +125,8 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The program's volumes that have no folder here."""
     changed_file: str = ""
     """If it is pinned, a file in its ``directory`` that its accepted version lacks in this form."""
+    missed_values: tuple[str, ...] = ()
+    """The keys of a job's ``env`` with new values, if its ``version`` is an unchanged variable."""
 
 
 class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
@@ -205,6 +207,8 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
 
     deploy: int
     record_id: str = ""
+    version_key: str = ""
+    """The secret for the hashes in versions, which only a trusted machine gets, and stores."""
     is_copy: bool = False
     """Whether the units and the tokens here are those of another machine, and must go."""
     revision: int

@@ -1,13 +1,14 @@
 """Tests for ``waypost deploy --remove``, and for the removal of a service that others call."""
 
 import itertools
+import re
 
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import is_rollback, may_run, record_of, started
 from tests.unit.deploy.tables import database, job, service, timer, worker
-from waypost.errors import Invalid, Rejected
+from waypost.errors import Rejected
 
 SHOP = (
     database()
@@ -29,7 +30,7 @@ def assert_removed(fleet: Fleet) -> None:
 def test_callers_stop_first_and_only_data_and_users_stay(fleet: Fleet) -> None:
     fleet.install("r1", SHOP)
 
-    assert fleet.deploy("r1", remove=True, leaves="db")
+    assert fleet.deploy("r1", remove=True)
 
     stopped = [event.split()[1] for event in fleet.events]
     assert stopped.index("web") < stopped.index("api")
@@ -39,11 +40,14 @@ def test_callers_stop_first_and_only_data_and_users_stay(fleet: Fleet) -> None:
     assert "shop-db" in fleet.m1.users
 
 
-def test_program_with_data_needs_consent(fleet: Fleet) -> None:
+@pytest.mark.parametrize("is_dry", [False, True])
+def test_data_that_stays_is_named(fleet: Fleet, is_dry: bool) -> None:
     fleet.install("r1", SHOP + worker("mail", volumes=["storage"]))
 
-    with pytest.raises(Invalid, match="add --leave-data db --leave-data mail"):
-        fleet.deploy("r1", remove=True)
+    assert fleet.deploy("r1", remove=True, is_dry=is_dry)
+
+    assert "The data of db stays in /var/lib/shop-db on m1." in fleet.output[0]
+    assert re.search("The volume storage stays in /var/lib/.*storage on m1", fleet.output[1])
 
 
 def test_dry_run_lists_the_namespace_and_the_programs(fleet: Fleet) -> None:
@@ -130,7 +134,7 @@ def test_returning_machine_stops_and_a_second_removal_cleans_it(fleet: Fleet) ->
 def test_removed_application_can_be_deployed_again(fleet: Fleet, folder: str) -> None:
     fleet.install("r1", SHOP)
     fleet.install("r2", SHOP)
-    assert fleet.deploy("r2", remove=True, leaves="db")
+    assert fleet.deploy("r2", remove=True)
 
     assert fleet.deploy(folder)
 
@@ -145,10 +149,10 @@ def test_killed_removal_can_be_repeated(fleet: Fleet) -> None:
     for request in itertools.count(1):
         fleet.install("r1", text)
         fleet.kill_at = request
-        if fleet.deploy("r1", remove=True, leaves="db"):
+        if fleet.deploy("r1", remove=True):
             break
 
-        assert fleet.deploy("r1", remove=True, leaves="db")
+        assert fleet.deploy("r1", remove=True)
         assert_removed(fleet)
 
 

@@ -128,9 +128,9 @@ def test_restart_does_not_roll_back_an_unfinished_release(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "message"), [("apj", "no program 'apj'.*'api'"), ("report", "report is a job")]
+    ("name", "message"), [("apj", "no program 'apj'.*'api'"), ("report", "report has a schedule")]
 )
-def test_name_must_be_a_service_or_a_worker(fleet: Fleet, name: str, message: str) -> None:
+def test_name_must_be_a_program_without_a_schedule(fleet: Fleet, name: str, message: str) -> None:
     fleet.install("r1", service("api") + timer("report"))
 
     with pytest.raises(Invalid, match=message):

@@ -301,12 +301,10 @@ def test_restart_keeps_the_volume_and_replaces_the_temporary_folder(fleet: Fleet
     assert (volume(fleet) / "upload").exists()
 
 
-def test_removal_needs_consent_and_keeps_only_the_volume(fleet: Fleet) -> None:
+def test_removal_keeps_only_the_volume(fleet: Fleet) -> None:
     fleet.install("r1", service("web", volumes=["storage"], temporary=["tmp"]))
-    with pytest.raises(Invalid, match="add --leave-data web"):
-        fleet.deploy("r1", remove=True)
 
-    assert fleet.deploy("r1", remove=True, leaves="web")
+    assert fleet.deploy("r1", remove=True)
 
     assert volume(fleet).is_dir()
     assert not temporary_folders(fleet)

@@ -6,14 +6,18 @@ a confirmation nor its release folder.
 """
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 
 from msgspec.structs import replace
 
+from waypost._application.programs import variables_in
+from waypost._application.saved_variables import read_saved
+from waypost._application.variables import expanded
 from waypost._deploy import systemd_host as host
 from waypost._deploy import units
-from waypost._deploy.messages import BOOT_S, STEADY_S, AcceptedVersion, OngoingRun
+from waypost._deploy.messages import BOOT_S, STEADY_S, AcceptedVersion, OngoingRun, job_key_of
 from waypost._deploy.on_machine import mounts, reread_values
 from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.replica_settings import ReplicaSettings
@@ -25,6 +29,7 @@ from waypost._os.files import create_directory
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
 from waypost._protocol.native.applications import Confirmation
+from waypost.errors import Invalid
 
 
 class AcceptedPrograms:
@@ -106,6 +111,28 @@ class AcceptedPrograms:
         """Return the accepted versions of some programs, without the damaged programs."""
         undamaged = set(names).difference(self.damaged())
         return {name: accepted for name, accepted in self.versions().items() if name in undamaged}
+
+    def missed_values(self, name: str) -> tuple[str, ...]:
+        """Return the changed keys of a job's ``env``, if its version is an unchanged variable."""
+        program = self._release.programs[name]
+        accepted = self._files.accepted().get(name)
+        key = job_key_of(self._release.specs[name].version or "", "")
+        is_variable = bool(variables_in(getattr(program.table, "version", "")))
+        if not (is_variable and key and accepted and accepted.job_key == key):
+            return ()
+
+        file = self._state.saved_file(name, accepted.version, "env")
+        if not file.exists():
+            return ()
+
+        earlier = read_saved(file, {})
+        changed = list[str]()
+        for variable, value in program.table.env.items():
+            text = str(value)
+            with suppress(Invalid):  # The job did not have that variable from the file.
+                if expanded(text, earlier) != expanded(text, program.from_env_file):
+                    changed.append(variable)
+        return tuple(changed)
 
     def fault(self, name: str) -> str:
         """Return what is wrong with an accepted version's units, such as "is starting", or ""."""

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from waypost._deploy.messages import Beginning
 from waypost._deploy.on_machine.machine import Machine
-from waypost._deploy.planning import adoption, safeguards
+from waypost._deploy.planning import adoption, safeguards, versioning
 from waypost._deploy.planning.context import Clock, DeployContext
 from waypost._deploy.planning.fleet import Fleet, survey_fleet
 from waypost._deploy.planning.plan import Plan, listed, make_plan
@@ -93,6 +93,7 @@ class Deploy:
         stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
         record = newest_record(fleet, stored)
         fleet, record, notes = recognize(fleet, record, state)
+        fleet = versioning.with_common_key(fleet, record)
         record = adoption.adopted(record, fleet, options.without)
         for note in notes:  # They may explain a refusal.
             reporter.note(note)
@@ -124,6 +125,10 @@ class Deploy:
     @property
     def record(self) -> ApplicationRecord:
         return self._writer.record
+
+    @property
+    def plan(self) -> Plan:
+        return self._plan
 
     def describe(self) -> None:
         """Show what ``run`` would change."""
@@ -160,9 +165,6 @@ class Deploy:
             self._reporter.warning(warning)
 
         record = self._plan.record
-        if self._shipping and record.variables not in ("", self._shipping.variables):
-            self._warn_of_skipped_jobs()
-
         if stored.id not in ("", record.id):
             self._reporter.note("The registry has another cluster's record, which is replaced.")
         elif record.deploy > stored.deploy:
@@ -173,19 +175,6 @@ class Deploy:
             self._reporter.note(
                 "This is an earlier release, so the callers switch first, without a canary."
             )
-
-    def _warn_of_skipped_jobs(self) -> None:
-        """Name the jobs that will not act on new variables, such as one that sets a password."""
-        for step in self._plan.steps:
-            if not (step.runs_once and step.spec and step.spec.version) or step.batches:
-                continue
-
-            if set(step.versions.values()) != {old.version for old in step.old.values()}:
-                self._reporter.warning(
-                    f"{step.name} has already run for its version {step.spec.version}, so it does "
-                    "not run with the new variables. If it must, give it a version that it has "
-                    "never had."
-                )
 
     # The steps
 
@@ -216,10 +205,12 @@ class Deploy:
         # list. The accepted releases matter most, so they go last, in their original order.
         releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
 
+        version_key = self._fleet.lead_survey.version_key
         for name, machine in self._fleet.machines.items():
             beginning = Beginning(
                 deploy=self._writer.number,
                 record_id=self._writer.record.id,
+                version_key=version_key if name in self._fleet.trusted else "",
                 is_copy=name in self._fleet.copies,
                 revision=self._plan.attempt.release.revision,
                 staying=tuple(
@@ -463,6 +454,8 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
     if options.restarted:
         safeguards.check_restart(fleet, record, options.restarted)
 
+    shipping = options.shipping
+    is_rollback = shipping is not None and shipping.is_rollback
     plan = make_plan(
         fleet,
         record,
@@ -470,11 +463,14 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
         anyway=options.anyway,
         skips_canaries=options.skips_canaries,
         restarted=options.restarted,
+        is_rollback=is_rollback,
     )
 
-    is_rollback = plan.attempt.is_rollback or (options.shipping and options.shipping.is_rollback)
-    if not (is_rollback or options.restarted):
-        safeguards.check_firewalls(fleet)
+    if not (is_rollback or plan.attempt.is_rollback):
+        if not options.restarted:
+            safeguards.check_firewalls(fleet)
+        if shipping is None or shipping.variables != record.variables:
+            safeguards.check_skipped_jobs(fleet, plan)
 
     # No other application may still call a service that this deploy removes.
     removed = safeguards.removed_services(plan)

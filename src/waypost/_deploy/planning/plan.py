@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from waypost._deploy import restarts
+from waypost._deploy import restarts, units
 from waypost._deploy.messages import (
     AcceptedVersion,
     LocalSpec,
@@ -11,7 +11,7 @@ from waypost._deploy.messages import (
     job_key_of,
     namespace_change,
 )
-from waypost._deploy.planning import data_checks, versioning
+from waypost._deploy.planning import data_checks, job_rounds, versioning
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.record import (
     Attempt,
@@ -38,6 +38,8 @@ class Plan(NamedTuple):
     attempt: Attempt
     steps: list[Step]
     warnings: list[str]
+    new_round: job_rounds.Cause | None = None
+    """Why the next forward deploy must repeat the jobs without a ``version``, if it must."""
 
 
 def make_plan(
@@ -48,6 +50,7 @@ def make_plan(
     anyway: bool,
     skips_canaries: bool,
     restarted: Collection[str] = (),
+    is_rollback: bool = False,
 ) -> Plan:
     """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
 
@@ -58,13 +61,17 @@ def make_plan(
         anyway: Whether the user allows changes in an already deployed folder (``--anyway``).
         skips_canaries: Whether every new version only has to become healthy (``--now``).
         restarted: The programs to start again even if nothing has changed (``--restart``).
+        is_rollback: Whether the user has asked for ``--rollback``, even to the current release.
     """
     _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet)
 
     folder = fleet.lead_survey.folder
     attempt = attempt_of(record, folder, fleet.surveys, anyway=anyway, is_removal=fleet.is_removal)
-    planner = _Planner(fleet, record, attempt, restarted, skips_canaries=skips_canaries)
+    is_forward = not (is_rollback or attempt.is_rollback) and job_rounds.is_forward(record, folder)
+    planner = _Planner(
+        fleet, record, attempt, restarted, skips_canaries=skips_canaries, is_forward=is_forward
+    )
 
     names = list(fleet.lead_survey.specs)
     for survey in fleet.surveys.values():
@@ -75,14 +82,23 @@ def make_plan(
         name: planner.with_runs(step, steps) for name, step in steps.items() if step.runs_once
     }
 
-    problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
-    data_checks.require_consent(problems, leaves_data)
+    new_round: job_rounds.Cause | None = None
+    if fleet.is_removal:
+        new_round = "removal"
+        planner.warnings += _left_data(steps.values(), record)
+    else:
+        # Without --from, the way back from a failed release is a deploy of the current one.
+        if not (is_forward or restarted):
+            new_round = "rollback"
+        problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
+        data_checks.require_consent(problems, leaves_data)
+        planner.warnings += data_checks.volume_warnings(fleet, record)
     planner.warnings += _pause_warnings(steps)
     planner.warnings += _stale_code_warnings(steps.values(), fleet)
-    planner.warnings += data_checks.volume_warnings(fleet, record)
 
     order = rollback_order(steps) if attempt.is_rollback else release_order(steps)
-    return Plan(planner.record, attempt, [steps[name] for name in order], planner.warnings)
+    ordered = [steps[name] for name in order]
+    return Plan(planner.record, attempt, ordered, planner.warnings, new_round)
 
 
 def listed(names: Iterable[str]) -> str:
@@ -144,7 +160,9 @@ class _Planner:
         restarted: Collection[str],
         *,
         skips_canaries: bool,
+        is_forward: bool,
     ) -> None:
+        self._is_forward = is_forward
         self._fleet = fleet
         self._attempt = attempt
         self._restarted = restarted
@@ -191,6 +209,17 @@ class _Planner:
             step = self._with_following_runs(step, [steps[name] for name in step.follows])
         else:
             step = self._with_pending_runs(step)
+
+        if step.name in self._restarted:
+            # With its own name, this run cannot be mistaken for that of an interrupted deploy.
+            salt = str(self.record.deploy)
+            versions = {name: versioning.for_key(old, salt) for name, old in step.versions.items()}
+            step = step._replace(versions=versions, batches=[[name] for name in versions])
+        elif self.record.completed and not self.record.current and not step.batches:
+            self.warnings.append(
+                f"{step.name} is skipped, because it has already succeeded. If its work is gone "
+                f"since the removal, add --restart {step.name}."
+            )
 
         paused = [name for name in step.follows if steps[name].is_paused]
         return step._replace(batches=[], paused_service=paused[0]) if paused else step
@@ -363,14 +392,23 @@ class _Planner:
         machine needs its own run.
         """
         assert step.spec is not None
-        key = job_key_of(step.spec.version or "", self._attempt.release.folder)
-        self._adopt_successes(step, key)
+        # A machine without a registry node is not trusted, and could claim a success to make
+        # another machine skip the job. Believe it only about the run that it must perform now.
+        self._adopt_successes(step, self._fleet.trusted)
+        folder = self._attempt.release.folder
+        key = job_key_of(step.spec.version or "", folder)
+        if key == folder:
+            key = job_rounds.key_of(self.record, step.name, folder, is_forward=self._is_forward)
+        own_runs = [name for name, accepted in step.old.items() if accepted.job_key == key]
+        self._adopt_successes(step, step.versions.keys() & own_runs)
 
         succeeded_on = self.record.successes.get(step.name, {}).get(key, ())
         is_on_several = step.spec.machines == "all" or len(step.versions) > 1
 
         batches = list[list[str]]()
         versions = dict(step.versions)
+        if job_rounds.round_in(key):  # An earlier round may have left a unit that has succeeded.
+            versions = {name: versioning.for_key(old, key) for name, old in versions.items()}
         leaving = list(step.leaving)
         for machine in step.versions:
             is_done = machine in succeeded_on if is_on_several else bool(succeeded_on)
@@ -383,10 +421,11 @@ class _Planner:
                 # The installed version has a timer, and no run will replace it, so remove it.
                 leaving.append(machine)
 
-        if self._attempt.is_changed and not batches and not step.spec.version:
+        is_skipped = not batches and step.name not in self._restarted
+        if self._attempt.is_changed and is_skipped and not step.spec.version:
             self.warnings.append(
                 f"The files have changed since {step.name} succeeded, and it does not run again. "
-                "If it must, deploy a new release."
+                f"If it must, use --restart {step.name}."
             )
         return step._replace(versions=versions, batches=batches, leaving=leaving, job_key=key)
 
@@ -422,14 +461,10 @@ class _Planner:
         has_changed_since_success = recorded is not None and recorded.deploy > self.record.completed
         return self._attempt.is_rollback and has_changed_since_success
 
-    def _adopt_successes(self, step: Step, key: str) -> None:
-        """Record the job's successful runs that the machines report and the record may lack."""
+    def _adopt_successes(self, step: Step, machines: Collection[str]) -> None:
+        """Record the job's successful runs that some machines report and the record may lack."""
         for machine, accepted in step.old.items():
-            # A machine without a registry node is not trusted, and could claim a success to make
-            # another machine skip the job. Believe it only about the run that it must perform now.
-            is_own_run = machine in step.versions and accepted.job_key == key
-            is_credible = is_own_run or machine in self._fleet.trusted
-            if accepted.job_key and is_credible:
+            if accepted.job_key and machine in machines:
                 self.record = with_success(self.record, step.name, accepted.job_key, [machine])
 
     def _local_specs(self, name: str) -> dict[str, LocalSpec]:
@@ -484,15 +519,36 @@ def _has_lost_its_name(step: Step) -> bool:
     )
 
 
-def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[str]:
-    """Return the reasons why a step needs ``--leave-data``."""
-    before = set[str]()
+def _left_data(steps: Iterable[Step], record: ApplicationRecord) -> Iterator[str]:
+    """Yield a sentence for each data folder and volume that a removal leaves."""
+    for step in steps:
+        if machines := _machines_with_data(step, record):
+            folder = units.data_folder(units.account_of(record.source, step.name))
+            yield f"The data of {step.name} stays in {folder} on {listed(machines)}."
+
+    volumes = dict[str, list[str]]()
+    for program in record.programs.values():
+        for machine, paths in program.volumes.items():
+            for path in paths:
+                volumes.setdefault(path, []).append(machine)
+    for path, names in volumes.items():
+        folder = units.volume_folder(record.source, path)
+        yield f"The volume {path} stays in {folder} on {listed(names)}."
+
+
+def _machines_with_data(step: Step, record: ApplicationRecord) -> set[str]:
+    machines = set[str]()
     if step.name in record.programs:
-        before.update(record.programs[step.name].data)
+        machines.update(record.programs[step.name].data)
     for machine, accepted in step.old.items():
         if accepted.has_data and machine not in step.superseded:
-            before.add(machine)
+            machines.add(machine)
+    return machines
 
+
+def _data_problems(step: Step, fleet: Fleet, record: ApplicationRecord) -> list[str]:
+    """Return the reasons why a step needs ``--leave-data``."""
+    before = _machines_with_data(step, record)
     after = set(step.versions) if step.has_data else set[str]()
     return [
         *data_checks.returning_data(fleet, record, step.name, after.intersection(step.superseded)),

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from waypost._deploy.manifests import Comparison, edited_release
 from waypost._deploy.messages import Survey
 from waypost._deploy.planning.fleet import Fleet
+from waypost._deploy.planning.job_rounds import ROUNDS, folder_in, latest_keys
 from waypost._deploy.units import is_shipped
 from waypost._protocol.native.applications import (
     RECORD_BYTES_MAX,
@@ -328,19 +329,17 @@ def _shortened_successes(
     """Return each job's successes in some folders, and those of its latest ``count`` versions."""
     successes = dict[str, dict[str, tuple[str, ...]]]()
     for name, machines_by_key in record.successes.items():
-        of_folders = {key: machines for key, machines in machines_by_key.items() if key in folders}
+        of_folders = {
+            key: machines_by_key[key] for key in latest_keys(machines_by_key, folders).values()
+        }
         of_versions = {
-            key: machines for key, machines in machines_by_key.items() if not _is_folder(key)
+            key: machines for key, machines in machines_by_key.items() if not folder_in(key)
         }
         if of_folders or of_versions:
             successes[name] = of_folders | _latest(of_versions, count)
 
-    return _latest(successes, _JOBS_MAX)
-
-
-def _is_folder(key: str) -> bool:
-    """Return True if the key of a success is the absolute path of a folder, and not a version."""
-    return key[0] == "/"
+    rounds = {ROUNDS: record.successes[ROUNDS]} if ROUNDS in record.successes else {}
+    return _latest(successes, _JOBS_MAX) | rounds
 
 
 def _latest[T](values: dict[str, T], count: int) -> dict[str, T]:

@@ -178,7 +178,7 @@ def check_firewalls(fleet: Fleet) -> None:
 
 
 def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str]) -> None:
-    """Raise an error unless the names are services or workers of the release that runs."""
+    """Raise an error unless the names are programs that the release can start again."""
     specs = fleet.lead_survey.specs
     for name in names:
         if name not in specs:
@@ -186,11 +186,14 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
                 f"The file has no program {name!r}.{did_you_mean(name, list(specs))} Its programs "
                 f"are {listed(specs)}."
             )
-        if specs[name].kind == "job":
+        if specs[name].is_scheduled:
             raise Invalid(
-                f"{name} is a job, and each of its runs is a new process. Name a service or a "
-                "worker."
+                f"{name} has a schedule, and each of its runs is a new process. Name a service, a "
+                "worker or a one-time job."
             )
+
+    if not record.current and all(specs[name].runs_once for name in names):
+        return  # The first deploy after a removal may have to repeat a job that has a version.
 
     folder = fleet.lead_survey.folder
     if folder != restarted_release(record):
@@ -206,6 +209,21 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
             f"Some programs already run from {listed(others)}, and this deploy would roll them "
             "back. First finish that deploy or roll it back, without --restart."
         )
+
+
+def check_skipped_jobs(fleet: Fleet, plan: Plan) -> None:
+    """Raise ``Rejected`` if a job would miss a new value, such as the password that it sets."""
+    for step in plan.steps:
+        if not step.runs_once or step.batches:
+            continue
+
+        for machine in step.versions:
+            if names := fleet.surveys[machine].local[step.name].missed_values:
+                raise Rejected(
+                    f"{machine}: {step.name} has a new value for {listed(names)}, but would not "
+                    "run, because the variable in its version is unchanged. Change that too in "
+                    f"{fleet.env_file}, or run the job again with --restart {step.name}."
+                )
 
 
 def restarted_release(record: ApplicationRecord) -> str:

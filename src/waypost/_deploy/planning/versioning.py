@@ -15,12 +15,43 @@ import hmac
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from waypost._deploy import restarts
 from waypost._deploy.messages import LocalSpec, label_in
+from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.step import Step
 from waypost._protocol.native.applications import VERSION_DIGITS, ApplicationRecord
 
 _KEY_DIGITS: Final = 16
+
+
+def with_common_key(fleet: Fleet, record: ApplicationRecord) -> Fleet:
+    """Give the lead's survey the key from which the installed versions have their names.
+
+    A machine that has joined after a rotation of the cluster secret reports another key.
+    """
+    revisions = {release.folder: release.revision for release in record.releases}
+    revision = revisions.get(fleet.lead_survey.folder, 0)
+
+    def rank(machine: str) -> tuple[int, int, bool]:
+        key = fleet.surveys[machine].version_key
+        kept = list[bool]()  # Whether each program that keeps its name has data.
+        for survey in fleet.surveys.values():
+            for name in survey.accepted.keys() & survey.local.keys():
+                installed = restarts.original_of(survey.accepted[name].version)
+                relocations = record.programs[name].relocations if name in record.programs else 0
+                if installed == version_name(
+                    survey.local[name], key, [installed], revision=revision, relocations=relocations
+                ):
+                    kept.append(survey.accepted[name].has_data)
+
+        has_stored_key = fleet.surveys[machine].record_copy is not None
+        return sum(kept), len(kept), has_stored_key
+
+    key = fleet.surveys[max(fleet.trusted, key=rank)].version_key
+    lead = replace(fleet.lead_survey, version_key=key)
+    return fleet._replace(surveys=fleet.surveys | {next(iter(fleet.surveys)): lead})
 
 
 def version_name(

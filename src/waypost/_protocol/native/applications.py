@@ -146,6 +146,7 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     A job runs once for each key. The key is a text such as "version 3" if the job sets a version,
     and otherwise the release folder. Example: ``{"migrate": {"version 3": ("m1",)}}``.
+    The deploy's ``job_rounds`` describes what a rollback or a removal adds.
     """
     rejections: dict[str, tuple[str, ...]] = {}
     """The latest versions of each service whose rejection a deploy has seen."""
