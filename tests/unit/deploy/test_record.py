@@ -120,7 +120,7 @@ def test_copy_repairs_a_restored_registry(fleet: Fleet) -> None:
     assert fleet.output[0].startswith("The registry's record is out of date")
     assert is_rollback(fleet)
     assert record_of(fleet).deploy > latest.deploy
-    assert record_of(fleet).successes == latest.successes
+    assert record_of(fleet).successes["migrate"] == latest.successes["migrate"]
 
 
 def test_restored_record_stops_no_newer_program(fleet: Fleet) -> None:

@@ -138,7 +138,7 @@ def test_removed_application_can_be_deployed_again(fleet: Fleet, folder: str) ->
 
     assert fleet.deploy(folder)
 
-    assert started(fleet) == ["db", "api", "api", "web", "report"]
+    assert started(fleet) == ["db", "migrate", "api", "api", "web", "report"]
     assert not is_rollback(fleet)
     assert may_run(fleet.m1, "db")
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from waypost._deploy.messages import AcceptedVersion, Survey
 from waypost._deploy.planning.fleet import Fleet
+from waypost._deploy.planning.job_rounds import with_round
 from waypost._deploy.planning.plan import Plan
 from waypost._deploy.planning.record import Shipping, bounded, with_success
 from waypost._deploy.planning.step import Step
@@ -102,6 +103,8 @@ class RecordWriter:
             releases.pop(release.folder, None)
         releases[release.folder] = release
         self.record = bounded(replace(self.record, releases=tuple(releases.values())))
+        if self._plan.new_round:  # Even a part of this deploy may be followed by a restore.
+            self.record = with_round(self.record, self._plan.new_round, self.number)
 
         # The registry refuses this write if another deploy has begun. The machines get no copy yet,
         # because that copy would later replace the other deploy's record.

@@ -1,0 +1,107 @@
+"""Tests for the jobs that run again: after a rollback or a removal, and with ``--restart``."""
+
+import pytest
+
+from tests.unit.deploy.fleet import Fleet
+from tests.unit.deploy.outcomes import started
+from tests.unit.deploy.tables import job, service
+
+SHOP = job("migrate") + job("seed", version="1") + service("api")
+
+
+def jobs(fleet: Fleet) -> list[str]:
+    return [name for name in started(fleet) if name != "api"]
+
+
+@pytest.mark.parametrize("machine", ["m1", "m2"])
+@pytest.mark.parametrize(
+    "history",
+    [
+        "r1* r2* r1 r1 r2* r2 r1 r2*",
+        "r1* r2* r3* r1 r2 r3* r2",
+        "r1* r2* r1 r3* r2 r3*",
+        "r1* r2* r1 r2*! r2",
+        "r1* r2*! r2! r1 r2*",
+        "r1* r2*! r3* r4* r3 r4*",
+        "r1* r2* r3*! r1 r2 r3*",
+        "r1* remove r1* r1",
+        "r1* r2* r3* remove r1* r2* r3*",
+        "r1* r2* remove r2* r1 r1 r2*",
+        "r1* remove r1*! r1",
+    ],
+)
+def test_job_runs_again_when_the_deploys_move_forward(
+    fleet: Fleet, history: str, machine: str
+) -> None:
+    """In a history, "*" marks a deploy that migrates, and "!" one whose service crashes."""
+    text = job("migrate", machine) + service("api")
+    name = ""
+    for position, word in enumerate(history.split()):
+        if word == "remove":
+            assert fleet.deploy(name, remove=True)
+            continue
+
+        name = word.rstrip("*!")
+        fleet.release(name, text, api="crash" if "!" in word else "")
+        assert fleet.deploy(name) == ("!" not in word), position
+        assert jobs(fleet) == ["migrate"] * word.count("*"), position
+
+
+def test_copy_that_has_missed_a_removal_brings_no_success_back(fleet: Fleet) -> None:
+    fleet.m2.has_node = True
+    fleet.m2.grants = None
+    fleet.install("r1", job("migrate", "m2") + service("api"))
+    fleet.m2.cut_power()
+    assert fleet.deploy("r1", "m1", remove=True)
+    fleet.m2.boot()
+
+    assert fleet.deploy("r1")
+
+    assert jobs(fleet) == ["migrate"]
+
+
+def test_success_that_was_never_recorded_is_forgotten_too(fleet: Fleet) -> None:
+    fleet.install("r1", SHOP)
+    fleet.release("r2", SHOP)
+    fleet.after["start migrate r2 m1"] = fleet.kill
+    assert not fleet.deploy("r2")
+    assert fleet.deploy("r1")
+
+    assert fleet.deploy("r2")
+
+    assert jobs(fleet) == ["migrate"]
+
+
+def test_restart_between_two_attempts_repeats_no_job(fleet: Fleet) -> None:
+    fleet.install("r1", SHOP)
+    fleet.release("r2", SHOP, api="crash")
+    assert not fleet.deploy("r2")
+    assert fleet.deploy("r1", restart="api")
+
+    assert not fleet.deploy("r2")
+
+    assert jobs(fleet) == []
+
+
+@pytest.mark.parametrize("name", ["migrate", "seed", "purge"])
+def test_restart_runs_a_job_each_time(fleet: Fleet, name: str) -> None:
+    fleet.install("r1", SHOP + job("purge", after=["api"]))
+
+    for _ in range(2):
+        assert fleet.deploy("r1", restart=name)
+        assert started(fleet) == [name]
+
+    assert fleet.deploy("r1")
+    assert started(fleet) == []
+
+
+def test_deploy_after_a_removal_names_the_skipped_job_and_can_run_it(fleet: Fleet) -> None:
+    fleet.install("r1", SHOP)
+    assert fleet.deploy("r1", remove=True)
+
+    assert fleet.deploy("r1", is_dry=True)
+    (warning,) = [line for line in fleet.output if line.startswith("Warning")]
+    assert "add --restart seed" in warning
+
+    assert fleet.deploy("r1", restart="seed")
+    assert started(fleet) == ["migrate", "seed", "api"]
