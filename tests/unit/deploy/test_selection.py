@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from waypost._deploy.planning.safeguards import check_origin
 from waypost._deploy.shipping import selection
 from waypost._deploy.shipping.selection import File, Selection, origin_of, select
-from waypost.errors import Invalid
+from waypost._protocol.native.applications import ApplicationRecord
+from waypost.errors import Invalid, Rejected
 
 MAIN = "services.toml"
 
@@ -387,9 +389,31 @@ def test_long_step_shows_progress(project: Path, monkeypatch: pytest.MonkeyPatch
 def test_origin_is_the_last_part_without_credentials(project: Path, url: str, name: str) -> None:
     assert origin_of(project) == ""
     git(project, "init", "-q")
-    assert origin_of(project) == ""
+    assert origin_of(project) == "/"
     git(project, "remote", "add", "origin", url)
-    assert origin_of(project) == name
+    assert origin_of(project) == f"{name}/"
+
+
+@pytest.mark.parametrize("has_remote", [False, True])
+def test_project_is_its_repository_and_its_folder(project: Path, *, has_remote: bool) -> None:
+    root = project.parent
+    write(root / "apps/blog", MAIN)
+    commit(root)
+    if has_remote:
+        git(root, "remote", "add", "origin", "git@example.com:team/mono")
+    git(root, "worktree", "add", "-q", "../other")
+    write(root / "untracked", MAIN)
+    record = ApplicationRecord(source="shop", origin=origin_of(project))
+
+    check_origin(record, origin_of(root / "../other/shop"))
+    for other in root, root / "apps/blog", root / "untracked":
+        with pytest.raises(Rejected, match="--same-application"):
+            check_origin(record, origin_of(other))
+    with pytest.raises(Rejected, match=r"folder \. of its repository, but .* in the folder shop"):
+        check_origin(ApplicationRecord(source="shop", origin=origin_of(root)), record.origin)
+
+    # The record of 1.1.0 has no folder.
+    check_origin(ApplicationRecord(source="shop", origin="mono" * has_remote), record.origin)
 
 
 @pytest.mark.parametrize("has_git", [False, True])

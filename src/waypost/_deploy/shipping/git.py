@@ -76,7 +76,10 @@ def has_changes(folder: Path) -> bool:
 
 
 def origin_of(folder: Path) -> str:
-    """Return the last part of the URL of Git's ``origin`` without ".git", or "" if there is none.
+    """Return a project's repository and its folder in it, such as "shop/" or "mono/apps/shop".
+
+    The repository is the last part of the URL of Git's ``origin`` without ".git", and is empty if
+    there is no such remote. The result is "" for a folder that Git does not track.
 
     Raises:
         Invalid: The folder is in a repository, but Git fails.
@@ -92,7 +95,8 @@ def origin_of(folder: Path) -> str:
     # Credentials may be before the host or in a query.
     path = re.sub(r"^[\w+.-]+://[^/]*|[?#].*", "", url.decode(errors="replace").strip())
     name = re.split(r"[/:@]", path.rstrip("/").removesuffix(".git").rstrip("/"))[-1]
-    return visible(name)
+    prefix = _run(folder, "rev-parse", "--show-prefix").stdout.decode(errors="replace")
+    return visible(f"{name}/{prefix.removesuffix('\n').removesuffix('/')}")
 
 
 def _run(
