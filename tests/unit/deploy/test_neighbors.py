@@ -2,8 +2,11 @@
 
 import re
 
+import pytest
+
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import service, timer, worker
+from waypost.errors import Rejected
 
 API = service("api") + 'services.api.mtls = "enforced"\n'
 
@@ -55,3 +58,39 @@ def test_proxy_belongs_to_the_user_that_runs_its_program(fleet: Fleet) -> None:
     [volume_user] = fleet.m1.values("shop-mail@*.service", "User")
     assert volume_user != "shop-mail"
     assert sorted(_owners(fleet).values()) == sorted([volume_user, "shop-report"])
+
+
+@pytest.mark.parametrize(
+    ("text", "exposed"),
+    [
+        (API, "api"),
+        (worker("mail") + 'workers.mail.upstreams.A = "http://billing.waypost"\n', "billing"),
+        (timer("report") + 'jobs.report.upstreams.5003 = "http://billing.waypost"\n', "billing"),
+    ],
+    ids=["service", "proxy", "fixed port"],
+)
+def test_without_nftables_only_a_forward_deploy_is_refused(
+    fleet: Fleet, text: str, exposed: str
+) -> None:
+    fleet.registry.enforced = {"api", "billing"}
+    text += service("web")
+    fleet.install("r1", text)
+    fleet.install("r2", text)
+    fleet.m1.failing.append("nft")
+    running = fleet.running
+
+    with pytest.raises(Rejected, match=f"nftables does not work on m1.* TLS for {exposed}\\."):
+        fleet.install("r3", text)
+    assert fleet.running == running
+
+    assert fleet.deploy("r2", restart="web")
+    assert fleet.deploy("r1")
+    assert fleet.deploy("r1", remove=True)
+
+
+def test_proxy_to_an_open_service_needs_no_nftables(fleet: Fleet) -> None:
+    fleet.m1.failing.append("nft")
+    mail = worker("mail") + 'workers.mail.upstreams.A = "http://api.waypost"\n'
+    fleet.release("r1", service("api") + mail)
+
+    assert fleet.deploy("r1")

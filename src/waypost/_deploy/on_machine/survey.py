@@ -37,15 +37,17 @@ from waypost._deploy.messages import (
     label_of,
     namespace_change,
 )
-from waypost._deploy.on_machine import env_files
+from waypost._deploy.on_machine import env_files, neighbors
 from waypost._deploy.on_machine.digests import digest_of, earlier_digests_of, scripts_of
 from waypost._deploy.on_machine.search_paths import python_folder_of, search_path_of
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.state import STATE_NAME
 from waypost._deploy.systemctl import states_of
 from waypost._protocol.native.applications import environment_of, identity_of, short_name
+from waypost._proxy.outbound.upstreams import services_in
 from waypost._user_files import read_user_file
 from waypost.errors import Invalid, Rejected
+from waypost.model import qualified
 
 _PRIVATE_FOLDERS: Final = Path("/tmp"), Path("/var/tmp")
 _PLAIN_PATH: Final = re.compile(r"[\w/.+,=@~-]+", re.ASCII)
@@ -226,7 +228,20 @@ def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -
         has_mtls="mtls" in program.options,
         has_host="host" in program.options,
         has_data_folder=has_data_folder,
+        exposed=_exposed_services(program, release.declared_names[name]),
     )
+
+
+def _exposed_services(program: LocalProgram, declared_name: str) -> tuple[str, ...]:
+    """Return the services behind a program's private ports, unless the machine can close those."""
+    services = {declared_name} if program.mtls == "enforced" else set[str]()
+    for key, defaults in program.upstream_services.items():
+        if key not in program.outside:
+            names = services_in(program.upstreams.get(key, "")) or defaults
+            services.update(qualified(name, program.namespace) for name in names)
+
+    is_exposed = services and program.replicas and not neighbors.has_nftables()
+    return tuple(sorted(services)) if is_exposed else ()
 
 
 def stops_first(program: LocalProgram) -> bool:

@@ -78,6 +78,7 @@ def test_neighbor_is_refused_after_a_flush_and_a_reboot(tmp_path: Path) -> None:
         other_rules = m1.run("nft list ruleset")
         output = _deploy(m1, "/srv/shop/r1", {"services.toml": _SHOP, "index.html": "private"})
         assert "firewall rules" not in output
+        m1.run("(echo flush ruleset; nft list ruleset) >/srv/saved.nft")  # It lacks blog's user.
         _deploy(m1, "/srv/blog/r1", {"services.toml": _BLOG, "start": _START_BLOG})
         assert m1.run("nft list table inet other") == other_rules
 
@@ -107,8 +108,9 @@ def test_neighbor_is_refused_after_a_flush_and_a_reboot(tmp_path: Path) -> None:
             assert own_proxy != {proxy}
             assert not _reached(m1, "blog-blog", own_proxy)
 
-        m1.run("nft flush ruleset")
-        poll_until(lambda: not _reached(m1, "blog-blog", of_db), timeout_s=10)
+        for reload in "nft flush ruleset", "nft -f /srv/saved.nft":
+            m1.run(reload)
+            poll_until(lambda: not _reached(m1, "blog-blog", of_db), timeout_s=10)
         expect_protection()
 
         m1.run("sync")
@@ -122,7 +124,7 @@ def test_neighbor_is_refused_after_a_flush_and_a_reboot(tmp_path: Path) -> None:
         assert not m1.run("nft list ruleset; find /etc -name 'waypost-neighbors*'")
 
 
-def test_machine_without_nftables_runs_the_service_and_says_so(tmp_path: Path) -> None:
+def test_machine_without_nftables_gets_only_a_restart_and_says_so(tmp_path: Path) -> None:
     installed("nft", "nftables")
 
     def problems() -> str:
@@ -130,9 +132,18 @@ def test_machine_without_nftables_runs_the_service_and_says_so(tmp_path: Path) -
 
     with booted(tmp_path, ["m1"]) as (m1,):
         m1.run(f"waypost serve --install --host {m1.address}")
+        m1.write("/srv/shop/r1/services.toml", _SHOP)
         m1.run("mount --bind /dev/null /usr/sbin/nft")
 
-        output = _deploy(m1, "/srv/shop/r1", {"services.toml": _SHOP})
+        refusal = m1.attempt("waypost deploy /srv/shop/r1")
+        assert refusal.code == 4
+        assert "Install the package nftables on m1" in refusal.err
+        assert not m1.run("find /etc/systemd/system -name 'shop*'")
+
+        m1.run("umount /usr/sbin/nft; waypost deploy /srv/shop/r1")
+        m1.run("cp /usr/sbin/nft /srv; mount --bind /dev/null /usr/sbin/nft")
+        m1.run("/srv/nft flush ruleset")
+        output = m1.run("waypost deploy /srv/shop/r1 --restart api 2>&1")
 
         assert output.count("They need the package nftables") == 1
         assert len(json.loads(m1.run("waypost mtls db --json"))["open_to_neighbors"]) == 1
