@@ -201,6 +201,7 @@ def dump_and_restore(shop: Shop) -> None:
     m1.run(psql("postgres:old", "DELETE FROM orders"))
 
     section = GUIDE.section("Dump a database every night").replace("Mon.dump", file.name)
-    for command in re.findall(r"(?m)^waypost .*", section):
+    m1.write("/srv/restore", GUIDE.files["restore"])
+    for command in re.findall(r"(?m)^waypost (?:logs|exec) .*", section):
         m1.run(f"cd /srv; {command}")
     assert m1.run(count) == dumped != "0"

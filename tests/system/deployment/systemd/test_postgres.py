@@ -1,4 +1,4 @@
-"""Deploy the PostgreSQL recipe of docs/integrations/databases.md."""
+"""Deploy the PostgreSQL recipes of the guides."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.pages import Page
-from tests.support.systemd_machines import booted
+from tests.support.systemd_machines import PYTHON, booted
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -130,3 +130,90 @@ def test_password_change_rollback_staging_and_pause(tmp_path: Path) -> None:
         deploy(user=2)
         assert int(m1.run(count)) > rows
         assert "call failed" not in calls()
+
+
+MIGRATION = """
+[jobs.migrate]
+command = "sh migrate"
+upstreams = { DB = "postgresql://postgres:$POSTGRES_PASSWORD@db.waypost/postgres" }
+"""
+MIGRATE = 'psql "$DB" -v ON_ERROR_STOP=1 -f schema.sql'
+FIRST_SCHEMA = "CREATE TABLE IF NOT EXISTS pages (id int PRIMARY KEY);"
+SECOND_SCHEMA = f"""{FIRST_SCHEMA}
+ALTER TABLE pages ADD COLUMN IF NOT EXISTS title text;
+CREATE TABLE IF NOT EXISTS comments (page int REFERENCES pages);
+CREATE SCHEMA IF NOT EXISTS reports;
+CREATE OR REPLACE VIEW reports.titles AS SELECT title FROM pages;
+"""
+POOL = """
+from multiprocessing import get_context
+with get_context("fork").Pool(2) as pool:
+    print(sum(pool.map(abs, [-1, -2])))
+"""
+
+
+def test_restore_across_a_migration_and_private_shared_memory(tmp_path: Path) -> None:
+    if not (programs := max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)):
+        pytest.skip("needs PostgreSQL (apt-get install postgresql)")
+    guide = Page("operate.md")
+    recipe = guide.section("Dump a database every night").replace('["m2"]', '["m1"]')
+    [database] = re.findall(r"(?s)```toml\n(.*?)```", PAGE.section("Run PostgreSQL from the file"))
+    [job] = re.findall(r"(?s)```toml\n(.*?)```", recipe)
+    *_, restore, migrate = re.findall(r"(?m)^waypost .*", re.sub(r" --ssh \S+", "", recipe))
+    script = PAGE.files["start-postgres"]
+    files = {
+        "services.toml": f'source = "shop"\n{database}{job}{MIGRATION}',
+        "start-postgres": re.sub(r"/usr/lib/postgresql/\d+/bin", str(programs), script),
+        "dump": guide.files["dump"],
+        "restore": guide.files["restore"],
+        "migrate": MIGRATE,
+        "schema.sql": FIRST_SCHEMA,
+        "pool.py": POOL,
+        "production.env": "POSTGRES_PASSWORD=test\n",
+    }
+
+    with booted(tmp_path, ["m1"]) as (m1,):
+        m1.run(f"waypost serve --install --host {m1.address}")
+        for name, text in files.items():
+            m1.write(f"/srv/project/{name}", text)
+        here = "cd /srv/project;"
+
+        def query(statements: str) -> list[str]:
+            m1.write("/srv/query.sql", statements)
+            psql = 'psql "$DB" -qAt -v ON_ERROR_STOP=1'
+            return m1.run(f"waypost exec dump -- sh -c '{psql}' < /srv/query.sql").split()
+
+        m1.run(f"{here} waypost deploy --from . --env-file production.env")
+        query("INSERT INTO pages SELECT generate_series(1, 9999); SELECT lo_from_bytea(7, 'x');")
+        m1.run("waypost exec dump -- sh dump; cp /var/lib/shop-dump/*.dump /srv/whole")
+        m1.write("/srv/project/schema.sql", SECOND_SCHEMA)
+        m1.run(f"{here} waypost deploy --from .")
+        query("INSERT INTO pages VALUES (0); INSERT INTO comments VALUES (0);")
+        counts = "SELECT count(*) FROM reports.titles; SELECT count(*) FROM comments;"
+
+        for damage in "head -c 0", "head -c -2000":
+            m1.run(f"{here} {damage} /srv/whole > shop.dump")
+            assert m1.attempt(f"{here} {restore}").code == 1
+            assert query(counts) == ["10000", "1"]
+
+        # The restore also fails halfway if the database lacks a user that the dump names.
+        query("CREATE USER gone; GRANT SELECT ON pages TO gone; DELETE FROM comments;")
+        m1.run("waypost exec dump -- sh -c 'pg_dump -Fc \"$DB\"' > /srv/project/shop.dump")
+        query("DROP OWNED BY gone; DROP USER gone; INSERT INTO comments VALUES (0);")
+        assert "gone" in m1.attempt(f"{here} {restore}").err
+        assert query(counts) == ["10000", "1"]
+
+        m1.run(f"{here} cp /srv/whole shop.dump; {restore}")
+        assert query("SELECT count(*) FROM pages; SELECT to_regclass('comments');") == ["9999"]
+        m1.run(f"{here} {migrate}")
+        assert query(f"{counts} SELECT lo_get(7);") == ["9999", "0", r"\x78"]
+
+        # PostgreSQL's parallel workers and Python's locks need /dev/shm.
+        costs = "parallel_setup_cost", "parallel_tuple_cost", "min_parallel_table_scan_size"
+        settings = "".join(f"SET {name} = 0;" for name in costs)
+        assert "Launched: 2" in " ".join(query(f"{settings} EXPLAIN ANALYZE SELECT * FROM pages;"))
+        assert m1.run(f"waypost exec db -- {PYTHON} -I pool.py") == "3"
+        postmaster = "$(head -1 /var/lib/shop-db/data/postmaster.pid)"
+        assert "PostgreSQL" in m1.run(f"ls /proc/{postmaster}/root/dev/shm")
+        m1.run("waypost exec db -- touch /dev/shm/left")
+        assert not m1.run("ls /dev/shm; waypost exec dump -- ls /dev/shm")
