@@ -83,7 +83,7 @@ class _Scope:
             return cls(program, {}, environment)
 
         if program.shipped:
-            in_file: Environment = program.shipped.variables
+            in_file: Environment = program.shipped.variables_of(program)
         else:
             read = read_saved if is_saved(program.env_file) else read_env_file
             in_file = read(program.env_file, environment)

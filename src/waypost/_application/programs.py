@@ -62,6 +62,12 @@ class Shipped(msgspec.Struct, frozen=True):
     """The names of all its variables."""
     is_built: bool = True
     """If False, a directory or an executable may be missing, because the build creates it."""
+    kept: dict[str, dict[str, str]] = {}
+    """The variables of the programs that keep their own in a rollback, by identity."""
+
+    def variables_of(self, program: FileProgram) -> dict[str, str]:
+        name, _ = program.identity(namespace="")
+        return self.kept.get(name, self.variables)
 
 
 class FileProgram(msgspec.Struct, frozen=True, kw_only=True):

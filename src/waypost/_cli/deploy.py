@@ -147,7 +147,7 @@ class _Printer:
     "--same-application",
     is_flag=True,
     help="Confirm that this is the deployed application with its source, although PROJECT has "
-    "another Git origin, or FOLDER is not beside the earlier releases.",
+    "another Git origin or folder, or FOLDER is not beside the earlier releases.",
 )
 @click.option(
     "--timeout",

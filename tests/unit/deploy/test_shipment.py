@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
-from tests.unit.deploy.tables import database, job
+from tests.unit.deploy.tables import database, job, service
 from tests.unit.deploy.team import API, WEB, Team
 from waypost._deploy.shipping.shipment import BuildFailed
 from waypost._deploy.shipping.variables import Share, StoredShares
@@ -77,6 +77,33 @@ def test_failed_build_changes_nothing(team: Team) -> None:
     assert team.fleet.registry.record == record
     assert team.stored_code(team.fleet.m1) == ["a"]
     assert "other-password" not in _stored_text(team.fleet.m1)
+
+
+def test_failed_release_is_built_again_unless_a_program_runs_from_it(team: Team) -> None:
+    text = 'build = "make"\n' + job("migrate", "m2") + IN_ORDER
+    team.ship("a", text, SECRETS)
+    team.write("b", text)
+    team.fail("web")
+    assert not team.deploy()
+    team.fleet.modes = {}
+    team.builds.clear()
+
+    assert team.deploy(), team.fleet.output
+
+    assert "Building on m2." in team.fleet.output  # On m1, api runs from it.
+    assert (team.code, len(team.builds)) == ({"b"}, 1)
+    assert {event.split()[1] for event in team.fleet.events[:-1]} == {"web"}
+
+
+def test_failed_releases_do_not_pile_up(team: Team) -> None:
+    team.ship("a", env=SECRETS)
+
+    for code in "bcd":
+        team.write(code)
+        team.fail("api")
+        assert not team.deploy()
+
+    assert team.stored_code(team.fleet.m1) == ["a", "d"]
 
 
 def test_missing_variable_is_refused_before_the_build(team: Team) -> None:
@@ -252,6 +279,58 @@ def test_failure_after_the_last_step_adopts_the_variables_and_keeps_the_way_back
 
     assert team.code == {"a"}
     assert "second-password" in _in_use(team.fleet.m1, "api")
+
+
+@pytest.mark.parametrize(
+    ("first", "second"), [("P=old", "P=new"), ("P=old", "X=1"), ("X=1", "P=new"), (None, "P=new")]
+)
+def test_values_of_half_a_deploy_are_never_undone_silently(
+    team: Team, first: str | None, second: str
+) -> None:
+    text = IN_ORDER.replace("$PASSWORD", "${P:-none}").replace("KEY:-", "P:-")
+    team.ship("a", text, first)
+    team.write("b", text)
+    team.fail("web")
+    assert not team.deploy(second)
+    team.fleet.modes = {}
+    in_use = _in_use(team.fleet.m1, "api"), _in_use(team.fleet.m2, "web")
+    assert in_use[0] != in_use[1]
+
+    with pytest.raises(Rejected, match=r" P\b.*--env-file"):
+        team.deploy()
+    assert team.deploy(rollback=True), team.fleet.output
+
+    assert team.code == {"a"}
+    assert (_in_use(team.fleet.m1, "api"), _in_use(team.fleet.m2, "web")) == in_use
+    assert any("failed: P of api." in line for line in team.fleet.output)
+    for flags in {}, {"restarted": ["api"]}:
+        with pytest.raises(Rejected, match=r" P\b.*--env-file"):
+            team.deploy(**flags)
+    assert team.deploy(second)
+    team.ship("c", text)
+
+
+def test_value_that_only_a_job_has_got_needs_the_file_too(team: Team) -> None:
+    text = API + job("migrate", **{"env.P": "$PASSWORD"})
+    team.ship("a", text, SECRETS)
+    team.write("b", text)
+    team.fail("api")
+    assert not team.deploy("PASSWORD=second-password")
+    team.fleet.modes = {}
+
+    with pytest.raises(Rejected, match=r"PASSWORD of migrate.*--env-file"):
+        team.deploy()
+    assert team.deploy(SECRETS)
+    assert team.deploy()
+
+
+def test_values_that_restart_nothing_do_not_ask_for_the_file(team: Team) -> None:
+    text = job("seed", version="1", **{"env.P": "$PASSWORD"}) + database(**{"env.U": "$USER"})
+    text += service("api", "$MACHINES")
+    team.ship("a", text, "PASSWORD=1\nMACHINES=m1\nUSER=ann")
+    team.ship("a", text, "PASSWORD=2\nMACHINES=m1,m2\nUSER=ann")
+
+    team.ship("b", text)
 
 
 def test_machine_that_has_missed_a_change_needs_the_file(team: Team) -> None:

@@ -45,6 +45,12 @@ def digest_of(program: LocalProgram, folder: Path, all_programs: Mapping[str, Fi
     return _digest(program, folder, table, secrets)
 
 
+def hashed_variables(program: FileProgram) -> set[str]:
+    """Return the variables whose change makes a new version of a program."""
+    table = msgspec.structs.asdict(program.table)
+    return variables_in([value for key, value in table.items() if key not in _NOT_HASHED])
+
+
 def earlier_digests_of(program: LocalProgram, folder: Path) -> tuple[str, ...]:
     """Return the hashes that format 1 may have given to a definition, so that it keeps its name."""
     keys = _FORMAT_1_SERVICE_KEYS if program.kind == "service" else _FORMAT_1_CALLER_KEYS

@@ -21,7 +21,13 @@ from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.shipping import build
 from waypost._deploy.shipping.build import Build, BuildState
 from waypost._deploy.shipping.releases import Releases
-from waypost._deploy.shipping.variables import Share, StoredShares, hash_of, needed_names
+from waypost._deploy.shipping.variables import (
+    Share,
+    StoredShares,
+    hash_of,
+    needed_names,
+    variables_in_use,
+)
 from waypost._deploy.state import MachineState
 from waypost._deploy.units import is_shipped, releases_folder
 from waypost._net.operator_socket import find_operator_connection_string
@@ -142,7 +148,9 @@ class Receiver(Machine):
 
     # Variables
 
-    def use_variables(self, text: str, share: Share | None, in_force: str, is_lead: bool) -> None:
+    def use_variables(
+        self, text: str, share: Share | None, in_force: str, is_lead: bool, is_rollback: bool
+    ) -> list[str]:
         """Choose the variables for this deploy, and check that none is missing.
 
         Args:
@@ -150,9 +158,13 @@ class Receiver(Machine):
             share: This machine's part of a new ``--env-file``, or None to use the stored one.
             in_force: The hash of the ``--env-file`` that the record names, or "".
             is_lead: Whether this is the first machine.
+            is_rollback: Whether each program keeps its values if there is no new file.
+
+        Returns:
+            The values that differ from the application's and stay so, as in "KEY of api".
         """
         self._configuration = configuration_in(Path(DEFAULT_FILE), text)
-        self._share = share or self._stored_share(in_force)
+        self._share = share or self._stored_share(in_force, is_rollback=is_rollback)
         values = self._share.values
 
         needed = needed_names(self._configuration, values, self._name, is_lead=is_lead)
@@ -164,7 +176,16 @@ class Receiver(Machine):
             expanded(self._configuration.release.build, known, SHIPPED_ENV_FILE)
         except Invalid as error:
             raise Invalid(f"{DEFAULT_FILE}: build: {error.message}") from None
-        self._shipped = Shipped(values, tuple(sorted(self._share.names)))
+
+        kept, differences = ({}, []) if share else self._running_values(in_force)
+        if differences and in_force and not is_rollback:
+            raise Rejected(
+                f"A deploy that failed has changed {', '.join(differences)}, and this one would "
+                f"undo that. {_PASS_FILE}"
+            )
+        names = tuple(sorted(self._share.names))
+        self._shipped = Shipped(values, names, kept=kept if is_rollback else {})
+        return differences if is_rollback else []
 
     def forgo_variables(self) -> None:
         """Choose no variables, for a removal."""
@@ -237,9 +258,10 @@ class Receiver(Machine):
         assert self._shipped is not None
         self._shipped = msgspec.structs.replace(self._shipped, is_built=is_built)
 
-    def _stored_share(self, in_force: str) -> Share:
+    def _stored_share(self, in_force: str, *, is_rollback: bool) -> Share:
         if not in_force:
-            return Share(names=self._names_in_use())
+            in_use = self._share_in_use()
+            return in_use if is_rollback else Share(names=in_use.names)
 
         share = self._shares.read(in_force)
         if share is None:
@@ -248,16 +270,41 @@ class Receiver(Machine):
             )
         return share
 
-    def _names_in_use(self) -> frozenset[str]:
+    def _share_in_use(self) -> Share:
         """Return the variables that the programs have from a ``.env``, or from a failed deploy."""
         names = set[str]()
+        values = dict[str, str]()
         for name, accepted in UnitFiles(self._root, self._source).accepted().items():
             file = Path(accepted.folder, env_file_name(environment_of(self._source)))
             if is_shipped(accepted.folder) or not file.is_file():
                 file = self._state.saved_file(name, accepted.version, "env")
             with suppress(Invalid):
-                names.update(read_env_file(file, {}))
-        return frozenset(names)
+                variables = read_env_file(file, {})
+                names.update(variables)
+                values.update(variables)
+        return Share(values, frozenset(names))
+
+    def _running_values(self, in_force: str) -> tuple[dict[str, dict[str, str]], list[str]]:
+        """Return each program's own variables, and those that differ from the application's."""
+        stored = self._share.values if in_force else {}
+        kept = dict[str, dict[str, str]]()
+        differences = list[str]()
+
+        for name, accepted in UnitFiles(self._root, self._source).accepted().items():
+            file = self._state.saved_file(name, accepted.version, "env")
+            # A one-time job does not run again for new variables, so its values may be older.
+            if not file.exists() or (
+                accepted.runs_once and not self._shares.predates(in_force, file)
+            ):
+                continue
+
+            own = variables_in_use(self._state, name, accepted.version)
+            merged = {**self._share.values, **own}
+            kept[name] = {key: value for key, value in merged.items() if value is not None}
+            if in_force or is_shipped(accepted.folder):
+                changed = sorted(key for key, value in own.items() if value != stored.get(key))
+                differences += [f"{key} of {name}" for key in changed]
+        return kept, differences
 
     def _build_variables(self) -> dict[str, str]:
         names = self._configuration.release.variable_names

@@ -92,8 +92,9 @@ class Releases:
             raise Rejected(manifests.edited_release(str(folder), DEFAULT_FILE))
         return True
 
-    def is_in_use(self, name: str) -> bool:
-        used = *self._working_directories(), *_mount_points(self._root)
+    def is_in_use(self, name: str, counts_past_jobs: bool = True) -> bool:
+        """Return True if something needs a release. ``waypost exec`` needs that of a past job."""
+        used = *self._working_directories(counts_past_jobs), *_mount_points(self._root)
         return _contains_any(self._real_folder(name), used)
 
     def commit_of(self, name: str) -> str:
@@ -217,6 +218,11 @@ class Releases:
         elif self._claim(name):
             self._delete_unused([name])
 
+    def discard_unless_running(self, name: str) -> None:
+        """Delete a release that is about to be built again, unless a program runs from it."""
+        if self._claim(name) and not self.is_in_use(name, counts_past_jobs=False):
+            self._delete(name)
+
     def prune(self, kept: list[str]) -> list[str]:
         """Delete the releases that are neither in use nor ``kept``, and return their folders."""
         kept_folders = set(map(os.path.realpath, kept))
@@ -247,12 +253,12 @@ class Releases:
             host.run("sync", str(self._directory))  # The folder must not outlive its claim.
         self._file_of(name).unlink()
 
-    def _working_directories(self) -> Iterator[str]:
+    def _working_directories(self, counts_past_jobs: bool) -> Iterator[str]:
         """Yield the folders of the application's units, and those of all processes."""
         files = UnitFiles(self._root, self._source)
         for unit, mark in files.marks().items():
             folders = _WORKING_DIRECTORY.findall((files.directory / unit).read_text())
-            if mark.accepted:
+            if mark.accepted and (counts_past_jobs or not mark.accepted.runs_once):
                 folders.append(mark.accepted.folder)
             yield from map(os.path.realpath, folders)
 

@@ -211,13 +211,21 @@ class Shipment:
         if variables is not None:
             self._variables_hash = hash_of(variables, self._key)
 
+        in_force = self._record.variables
+        differences = list[str]()
         for name, machine in self._machines.items():
             is_lead = machine is self._lead
             share = None
             if variables is not None:
                 share = share_of(variables, configuration, name, is_lead=is_lead)
                 share = replace(share, paths=self._env_paths)
-            machine.use_variables(text, share, self._record.variables, is_lead)
+            differences += machine.use_variables(text, share, in_force, is_lead, self._is_rollback)
+
+        if differences:
+            self._reporter.warning(
+                f"These keep the values from a deploy that failed: {listed(differences)}. To "
+                "give all programs the same ones, deploy with --env-file."
+            )
 
     def _reuse_release(self) -> None:
         """Choose the release of a rollback or a restart, and check that all machines have it."""
@@ -294,6 +302,10 @@ class Shipment:
         name = self._name_release(f"{files.digest} {self._lead.build_hash(self._key)}")
         self._mark_unfinished(return_to=self._last_success)
 
+        will_build = bool(self._project.configuration.release.build)
+        if not self._options.is_dry:
+            self._delete_failed_releases(name, will_build=will_build)
+
         lacking = self._machines_without(name)
         if not lacking:
             self._reporter.note(f"The machines already have this release, {name}.")
@@ -307,7 +319,6 @@ class Shipment:
                         "in it. Deploy without --dry-run to replace it."
                     )
 
-        will_build = bool(self._project.configuration.release.build)
         sent = self._copy(lacking, name, files, will_build=will_build)
         self._reporter.note(
             f"The release {name} is on {listed(lacking)}, after sending {sent:,} bytes."
@@ -332,6 +343,19 @@ class Shipment:
             lambda: self._reporter.progress("Writing the release to disk."),
         )
         self._discarded = []
+
+    def _delete_failed_releases(self, name: str, *, will_build: bool) -> None:
+        """Free their space. A failed build's result may be at fault, so this one is built again."""
+        accepted = [release.folder for release in self._record.releases if release.is_accepted]
+
+        def delete(_: str, machine: Receiver) -> None:
+            machine.releases.prune([*accepted, self._folder])
+            if will_build and self._folder not in accepted:
+                machine.releases.discard_unless_running(name)
+
+        _on_each(
+            self._machines, delete, lambda: self._reporter.progress("Deleting failed releases.")
+        )
 
     def _name_release(self, identity: str) -> str:
         """Set the release's folder, and return its name. The files include the build command."""

@@ -3,6 +3,7 @@
 They belong to the application, and not to a release. A machine stores its share of each
 ``--env-file`` under that file's *hash*. The record names the hash that is in force, so one write
 at the end of a deploy replaces the variables on all machines, and shows who has missed the change.
+The programs that a failed deploy has replaced keep its values, which only their saved files have.
 """
 
 import hmac
@@ -14,11 +15,14 @@ from typing import Final
 import msgspec
 
 from waypost._application.env_file import read_env_file
-from waypost._application.files import Configuration
+from waypost._application.files import Configuration, configuration_in
 from waypost._application.programs import variables_in
+from waypost._application.saved_variables import read_saved
 from waypost._application.variables import Environment
 from waypost._deploy import systemd_host
-from waypost._deploy.on_machine.survey import is_placed_on
+from waypost._deploy.on_machine.digests import hashed_variables
+from waypost._deploy.on_machine.survey import is_placed_on, variables_of
+from waypost._deploy.state import MachineState
 from waypost._os.files import create_directory
 from waypost._protocol.native.declarations import DeclaredService
 from waypost.errors import Invalid
@@ -86,6 +90,19 @@ def needed_names(
     return names
 
 
+def variables_in_use(state: MachineState, name: str, version: str) -> dict[str, str | None]:
+    """Return the variables with which a version runs. One that is not set has the value None."""
+    values = read_saved(state.saved_file(name, version, "env"), {})
+    file = state.saved_file(name, version, "toml")
+
+    with suppress(Invalid):  # An earlier build may have allowed another syntax.
+        for program in configuration_in(file, file.read_text("utf-8")).programs.values():
+            if program.identity(namespace="")[0] == name:
+                of_unit = variables_of(Path(), Path(), name, program).keys()
+                return {each: values.get(each) for each in hashed_variables(program) - of_unit}
+    return {**values}
+
+
 class StoredShares:
     """A machine's shares, in the folder that only root can enter."""
 
@@ -95,6 +112,11 @@ class StoredShares:
     def read(self, file_hash: str) -> Share | None:
         file = self._directory / f"{file_hash}.json"
         return msgspec.json.decode(file.read_bytes(), type=Share) if file.exists() else None
+
+    def predates(self, file_hash: str, file: Path) -> bool:
+        """Return True if a share is missing, or was last given before a file was written."""
+        own = self._directory / f"{file_hash}.json"
+        return not own.exists() or own.stat().st_mtime_ns < file.stat().st_mtime_ns
 
     def paths(self) -> list[str]:
         """Return the ``paths`` of all shares."""
@@ -108,7 +130,9 @@ class StoredShares:
 
         create_directory(self._directory)
         encoded = msgspec.json.encode(merged, order="sorted")
-        systemd_host.write_file(self._directory / f"{file_hash}.json", encoded, 0o600)
+        file = self._directory / f"{file_hash}.json"
+        if not systemd_host.write_file(file, encoded, 0o600):
+            file.touch()  # For ``predates``.
 
     def keep_only(self, file_hashes: Collection[str]) -> None:
         for file in self._directory.glob("*"):
