@@ -134,7 +134,8 @@ class _Printer:
     "--without",
     multiple=True,
     metavar="MACHINE",
-    help="Stop the programs of a machine that still runs, but that --ssh omits. Can be repeated.",
+    help="Stop the programs of a machine that --ssh omits, or roll back without a lost one. "
+    "Can be repeated.",
 )
 @click.option(
     "--anyway",

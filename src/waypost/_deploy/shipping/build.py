@@ -62,7 +62,6 @@ _SETTINGS: Final = (
     "UMask=0022",
     "LimitNOFILE=65536",
     "LimitCORE=0",  # A core dump would contain the variables.
-    "TemporaryFileSystem=/dev/shm:mode=1777",
     # Through these, a user can ask systemd for processes outside the unit.
     "InaccessiblePaths=-/run/dbus -/run/user",
     # The running programs come first, for the processor, the disk and the memory.

@@ -168,8 +168,7 @@ class Shipment:
             )
 
         is_plain_rollback = self._is_rollback and not self._to
-        plan = deploy._plan
-        if is_plain_rollback and self._folder == self._record.current and _is_idle(plan):
+        if is_plain_rollback and self._folder == self._record.current and _is_idle(deploy.plan):
             raise self._idle_rollback()
         return deploy
 
@@ -217,7 +216,10 @@ class Shipment:
             is_lead = machine is self._lead
             share = None
             if variables is not None:
-                share = share_of(variables, configuration, name, is_lead=is_lead)
+                # With --without, a program that has moved since stays where it is.
+                programs = self._record.programs if self._options.without else {}
+                staying = [each for each in programs if name in programs[each].machines]
+                share = share_of(variables, configuration, name, is_lead=is_lead, staying=staying)
                 share = replace(share, paths=self._env_paths)
             differences += machine.use_variables(text, share, in_force, is_lead, self._is_rollback)
 

@@ -63,10 +63,21 @@ def hash_of(variables: Environment, key: str) -> str:
 
 
 def share_of(
-    variables: Environment, configuration: Configuration, machine: str, *, is_lead: bool
+    variables: Environment,
+    configuration: Configuration,
+    machine: str,
+    *,
+    is_lead: bool,
+    staying: Collection[str] = (),
 ) -> Share:
-    """Return the variables that a machine needs for a release, without the ``paths``."""
+    """Return the variables that a machine needs for a release, without the ``paths``.
+
+    ``staying`` has the programs that may stay on the machine, whatever the file says.
+    """
     needed = needed_names(configuration, variables, machine, is_lead=is_lead)
+    for program in configuration.programs.values():
+        if program.identity(namespace="")[0] in staying:
+            needed |= program.variable_names
     values = {name: variables[name] for name in variables if name in needed}
     return Share(values, frozenset(variables))
 
