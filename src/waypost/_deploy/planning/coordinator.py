@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from waypost._deploy.messages import Beginning
 from waypost._deploy.on_machine.machine import Machine
-from waypost._deploy.planning import adoption, safeguards, versioning
+from waypost._deploy.planning import adoption, lost_machines, safeguards, versioning
 from waypost._deploy.planning.context import Clock, DeployContext
 from waypost._deploy.planning.fleet import Fleet, survey_fleet
 from waypost._deploy.planning.plan import Plan, listed, make_plan
@@ -92,6 +92,8 @@ class Deploy:
         safeguards.check_room(state)
         stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
         record = newest_record(fleet, stored)
+        if placements := lost_machines.placements(fleet, record, options.without):
+            fleet = survey_fleet(machines, folder, None, options.environment, placements=placements)
         fleet, record, notes = recognize(fleet, record, state)
         fleet = versioning.with_common_key(fleet, record)
         record = adoption.adopted(record, fleet, options.without)
@@ -118,6 +120,11 @@ class Deploy:
             skips_canaries=options.skips_canaries,
         )
         self._releaser = Releaser(self._context)
+        is_rollback = plan.attempt.is_rollback or bool(
+            self._shipping and self._shipping.is_rollback
+        )
+        if not (is_rollback or options.skips_canaries):
+            self._releaser.splits.refuse_replacements()
         self._schedule = Schedule(plan, self._releaser.pause)
 
         self._announce(options.environment, stored)
@@ -246,6 +253,12 @@ class Deploy:
             do_calls_work = self._schedule.wait_for(self._releaser.calls.check_accepted())
             have_stayed_up = self._releaser.check_started()
             is_applied = self._apply_file()
+            if skipped := lost_machines.stranded(self._fleet):
+                self._reporter.warning(
+                    f"The release runs without {listed(skipped)}. Deploy again with the lost "
+                    "machine, or with other 'machines'."
+                )
+                return False
             return is_applied and are_healthy and do_calls_work and have_stayed_up
         except WaypostError as error:
             self._reporter.warning(
@@ -351,6 +364,8 @@ class Deploy:
             if step is not failed and not step.runs_once:  # A job's run continues.
                 report_step(self._reporter, step, "canceled", "It is removed without a verdict.")
 
+        for step in unjudged:
+            self._attempt(partial(self._releaser.splits.share_among, step, step.old_versions))
         self._schedule.wait_for(self._releaser.end_trials())
         results = [self._attempt(machine.withdraw) for machine in machines]
         is_complete = all(results)

@@ -74,6 +74,7 @@ def survey_fleet(
     environment: str = "",
     *,
     is_removal: bool = False,
+    placements: dict[str, tuple[str, ...]] | None = None,
 ) -> Fleet:
     """Lock the machines, collect their surveys, and check that these agree with the lead's.
 
@@ -83,8 +84,9 @@ def survey_fleet(
         holder: The description of this deploy for its locks, or None to take no lock.
         environment: The value of ``--namespace``, or "" for production.
         is_removal: Whether the machines treat the file as empty, apart from the application's name.
+        placements: The machines of some programs, which replace those in the file.
     """
-    names = [machine.open_release(folder, environment, is_removal) for machine in machines]
+    names = [each.open_release(folder, environment, is_removal, placements) for each in machines]
     by_name = locked(names, machines, holder)
 
     lead_name, *other_names = by_name

@@ -11,7 +11,7 @@ from waypost._deploy.messages import (
     job_key_of,
     namespace_change,
 )
-from waypost._deploy.planning import data_checks, job_rounds, versioning
+from waypost._deploy.planning import data_checks, job_rounds, lost_machines, versioning
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.record import (
     Attempt,
@@ -64,7 +64,7 @@ def make_plan(
         is_rollback: Whether the user has asked for ``--rollback``, even to the current release.
     """
     _check_namespace(record, fleet.lead_survey.namespace)
-    _check_placement(fleet)
+    _check_placement(fleet, record)
 
     folder = fleet.lead_survey.folder
     attempt = attempt_of(record, folder, fleet.surveys, anyway=anyway, is_removal=fleet.is_removal)
@@ -82,6 +82,10 @@ def make_plan(
         name: planner.with_runs(step, steps) for name, step in steps.items() if step.runs_once
     }
 
+    order = rollback_order(steps) if attempt.is_rollback else release_order(steps)
+    skipped = lost_machines.stranded(fleet)
+    steps = {name: steps[name] for name in order if name not in skipped}
+
     new_round: job_rounds.Cause | None = None
     if fleet.is_removal:
         new_round = "removal"
@@ -95,10 +99,8 @@ def make_plan(
         planner.warnings += data_checks.volume_warnings(fleet, record)
     planner.warnings += _pause_warnings(steps)
     planner.warnings += _stale_code_warnings(steps.values(), fleet)
-
-    order = rollback_order(steps) if attempt.is_rollback else release_order(steps)
-    ordered = [steps[name] for name in order]
-    return Plan(planner.record, attempt, ordered, planner.warnings, new_round)
+    planner.warnings += [f"{name} is skipped, because {why}." for name, why in skipped.items()]
+    return Plan(planner.record, attempt, list(steps.values()), planner.warnings, new_round)
 
 
 def listed(names: Iterable[str]) -> str:
@@ -114,7 +116,7 @@ def _check_namespace(record: ApplicationRecord, namespace: str) -> None:
             raise namespace_change(record.source, namespace_of(program.service), namespace)
 
 
-def _check_placement(fleet: Fleet) -> None:
+def _check_placement(fleet: Fleet, record: ApplicationRecord) -> None:
     """Raise ``Invalid`` if a program's ``machines`` are needed but missing, or are unknown."""
     machines = list(fleet.machines)
 
@@ -132,7 +134,9 @@ def _check_placement(fleet: Fleet) -> None:
                 continue
 
             fix = "If the machine is lost, remove it from 'machines'."
-            if environment_of(fleet.lead_survey.source):
+            if lost_machines.was_accepted(fleet, record):
+                fix = f"If the machine is lost, add --without {machine}."
+            elif environment_of(fleet.lead_survey.source):
                 variable = "${HOSTS:-" + ",".join(spec.machines) + "}"
                 fix = (
                     f'To run it elsewhere than production does, write machines = "{variable}", '

@@ -26,6 +26,7 @@ from waypost._deploy.planning.reporting import (
     report_unchanged,
 )
 from waypost._deploy.planning.schedule import GATHER, Failed, Waiting
+from waypost._deploy.planning.splits import Splits
 from waypost._deploy.planning.step import Step
 from waypost._protocol.reports.traffic import REPORT_S
 from waypost.errors import Rejected, WaypostError
@@ -63,6 +64,7 @@ class Releaser:
         self._timeout_s = context.timeout_s
 
         self.calls = CallChecks(context)
+        self.splits = Splits(context)
         self.done = list[Step]()
         self.suspended = set[str]()
         self.removed = set[str]()
@@ -161,6 +163,7 @@ class Releaser:
 
     def _release_service(self, step: Step) -> Waiting[None]:
         """Start the new version beside the old one, and let the registry judge it."""
+        self.splits.end_if_replaced(step)
         earlier_calls = self.calls.before_stop(step)
         if step.has_data:
             yield from self._stop_on_old_machines(step)
@@ -180,6 +183,7 @@ class Releaser:
             instance_ids = yield from self._start(step, batch)
             verdict = yield from self._await_verdict(step, version, instance_ids)
             verdicts.append(verdict)
+            self.splits.share_among(step, {*step.old_versions, version})
 
             # An operator who promotes a canary has overruled its calls.
             if not (step.is_canary and verdict.phase in ("passed", "promoted")):
@@ -192,6 +196,7 @@ class Releaser:
                 self._accept_services(self._take_wave(step))
         else:
             self._accept_services([(step, verdicts)])
+        self.splits.share_among(step, set(step.versions.values()))
         yield from self._check_unchanged(step)
 
     def _take_wave(self, first: Step) -> list[_Passed]:
