@@ -159,6 +159,7 @@ class Installation:
             spec,
             has_user=survey.has_user(self._source, name),
             missing_volumes=self._volumes.missing(name),
+            missed_values=self.accepted.missed_values(name),
             changed_file=self._changed_file(name) if spec.is_pinned else "",
         )
 
