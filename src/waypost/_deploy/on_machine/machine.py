@@ -72,7 +72,7 @@ class Machine:
     """This machine. Each public method is a request, and an argument ``name`` is a program.
 
     ``open_release`` sets ``_release`` and ``_installation``. ``survey`` sets ``_server``, and on a
-    machine with an admin's access also ``_registry`` and ``_version_key``.
+    machine with an admin's access also ``_registry``.
     """
 
     _release: ReleaseFolder
@@ -85,8 +85,6 @@ class Machine:
 
         self._server = ""
         """The connection string for the registry, or "" if this machine needs none."""
-        self._version_key = ""
-        """The secret for the hashes in versions, or "" unless this machine is an admin."""
         self._has_begun = False
         """Whether ``begin`` was called and ``withdraw`` was not, so that trials may exist."""
         self._lock: ApplicationLock | None = None
@@ -162,12 +160,10 @@ class Machine:
 
         self._registry = DeployRegistry(self._server, release)
         # The stored key keeps the versions the same after a rotation of the cluster secret.
-        self._version_key = installation.state.key() or self._registry.secret_for(
-            VERSION_KEY_PURPOSE
-        )
+        version_key = installation.state.key() or self._registry.secret_for(VERSION_KEY_PURPOSE)
         return replace(
             survey,
-            version_key=self._version_key,
+            version_key=version_key,
             node_proof=self._registry.secret_for(_NODE_PROOF_PURPOSE),
             nodes=asyncio.run(self._registry.count_nodes()),
             members=asyncio.run(self._registry.members()),
@@ -193,7 +189,7 @@ class Machine:
         """
         self._has_begun = True
         needrestart.exclude_units(self._root)
-        self._installation.begin(beginning, self._version_key)
+        self._installation.begin(beginning, beginning.version_key)
 
         causes = dict[str, str]()
         for name in self._release.programs:
