@@ -5,8 +5,15 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import started
 from tests.unit.deploy.tables import job, service
+from tests.unit.deploy.team import Team
+from waypost.errors import Rejected
 
 SHOP = job("migrate") + job("seed", version="1") + service("api")
+
+
+@pytest.fixture
+def team(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Team:
+    return Team(fleet, monkeypatch)
 
 
 def jobs(fleet: Fleet) -> list[str]:
@@ -105,3 +112,50 @@ def test_deploy_after_a_removal_names_the_skipped_job_and_can_run_it(fleet: Flee
 
     assert fleet.deploy("r1", restart="seed")
     assert started(fleet) == ["migrate", "seed", "api"]
+
+
+def test_rollback_to_the_current_release_forgets_the_failed_ones_run(team: Team) -> None:
+    team.ship("a", SHOP)
+    team.write("b", SHOP)
+    team.fail("api")
+    assert not team.deploy()
+    team.deploy(rollback=True)
+    assert jobs(team.fleet) == []
+    team.fleet.modes = {}
+
+    team.ship("b", SHOP)
+
+    assert jobs(team.fleet) == ["migrate"]
+
+
+def test_shipped_job_can_be_restarted_after_a_removal(team: Team) -> None:
+    team.ship("a", SHOP)
+    assert team.deploy(is_removal=True)
+
+    assert team.deploy(restarted=["seed"])
+
+    assert jobs(team.fleet) == ["migrate", "seed"]
+
+
+def test_shipped_password_alone_is_refused_until_its_job_runs(team: Team) -> None:
+    text = job("user", version="$NAME", **{"env.SECRET": "$PASSWORD"}) + service("api")
+    team.ship("a", text, "NAME=a\nPASSWORD=old")
+
+    with pytest.raises(Rejected, match="user has a new value for SECRET"):
+        team.deploy("NAME=a\nPASSWORD=new")
+
+    assert team.deploy("NAME=a\nPASSWORD=new", restarted=["user"])
+    assert jobs(team.fleet) == ["user"]
+
+
+def test_new_first_machine_repeats_no_shipped_job_after_a_rotation(team: Team) -> None:
+    fleet = team.fleet
+    fleet.m2.has_node = True
+    fleet.m2.grants = None
+    team.write("a", 'build = "make $MODE"\n' + SHOP)
+    assert team.deploy("MODE=fast", hosts="m1")
+    fleet.registry.key = "another key"
+
+    assert team.deploy("MODE=fast", hosts="m2 m1")
+
+    assert started(fleet) == []

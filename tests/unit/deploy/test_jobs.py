@@ -5,6 +5,7 @@ import pytest
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.outcomes import started
 from tests.unit.deploy.tables import job, timer, worker
+from waypost.errors import Rejected
 
 
 @pytest.mark.parametrize(
@@ -192,3 +193,43 @@ def test_program_with_data_and_no_version_follows_the_releases(fleet: Fleet, tab
     fleet.install("r2", table)
 
     assert fleet.events == ["stop beat r1 m1", "start beat r2 m1", "apply"]
+
+
+USER = job("user", version="$NAME", **{"env.SECRET": "${PASSWORD:-none}", "env.N": 1})
+
+
+@pytest.mark.parametrize("old", ["PASSWORD=old", ""])
+def test_value_that_a_job_would_miss_is_refused(fleet: Fleet, old: str) -> None:
+    fleet.release("r1", USER, env=f"NAME=a\n{old}")
+    assert fleet.deploy("r1")
+    fleet.release("r1", USER, env="NAME=a\nPASSWORD=new")
+
+    with pytest.raises(Rejected, match=r"user has a new value for SECRET.*--restart user"):
+        fleet.deploy("r1")
+    assert not fleet.events
+
+    assert fleet.deploy("r1", restart="user")
+    assert started(fleet) == ["user"]
+    assert fleet.deploy("r1")
+
+
+def test_new_version_or_a_fixed_one_allows_a_new_value(fleet: Fleet) -> None:
+    text = USER + job("seed", version="1", **{"env.SECRET": "$PASSWORD"})
+    fleet.release("r1", text, env="NAME=a\nPASSWORD=old")
+    assert fleet.deploy("r1")
+    fleet.release("r1", text, env="NAME=b\nPASSWORD=new")
+
+    assert fleet.deploy("r1")
+
+    assert started(fleet) == ["user"]
+
+
+def test_rollback_is_not_refused_for_a_jobs_value(fleet: Fleet) -> None:
+    for name in "r1", "r2":
+        fleet.release(name, USER, env="NAME=a\nPASSWORD=old")
+        assert fleet.deploy(name)
+    fleet.release("r1", USER, env="NAME=a\nPASSWORD=new")
+
+    assert fleet.deploy("r1")
+
+    assert started(fleet) == []

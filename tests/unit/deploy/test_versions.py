@@ -124,3 +124,27 @@ def test_variable_that_only_counts_replicas_makes_no_new_version(fleet: Fleet) -
 
     assert fleet.events == ["start api r1 m1", "apply"]
     assert fleet.running["m1"] == ["api r1", "api r1"]
+
+
+@pytest.mark.parametrize("has_other_key", [False, True])
+def test_machine_that_joins_after_a_rotation_may_come_first(
+    fleet: Fleet, has_other_key: bool
+) -> None:
+    fleet.m2.has_node = True
+    fleet.m2.grants = None
+    fleet.install("r1", database() + service("api"), "m1")
+    fleet.registry.key = "another key"
+    if has_other_key:  # An earlier release has let it store the key that it derived.
+        assert fleet.deploy("r1", "m1 m2")
+        (fleet.m2.private / "key").write_text("another key")
+
+    assert fleet.deploy("r1", "m2 m1")
+
+    assert fleet.events == ["apply"]
+    assert (fleet.m2.private / "key").read_text() == (fleet.m1.private / "key").read_text()
+
+
+def test_machine_without_a_node_never_gets_the_key(fleet: Fleet) -> None:
+    fleet.install("r1", service("api", "all"))
+
+    assert not (fleet.m2.private / "key").exists()
