@@ -482,7 +482,7 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
     )
 
     if not (is_rollback or plan.attempt.is_rollback):
-        if not options.restarted:
+        if not (options.restarted and record.current):  # After a removal, it starts everything.
             safeguards.check_firewalls(fleet)
         if shipping is None or shipping.variables != record.variables:
             safeguards.check_skipped_jobs(fleet, plan)
