@@ -1,9 +1,11 @@
 """Tests for the jobs that run again: after a rollback or a removal, and with ``--restart``."""
 
+from pathlib import PurePosixPath
+
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
-from tests.unit.deploy.outcomes import started
+from tests.unit.deploy.outcomes import record_of, started
 from tests.unit.deploy.tables import job, service
 from tests.unit.deploy.team import Team
 from waypost.errors import Rejected
@@ -119,7 +121,7 @@ def test_rollback_to_the_current_release_forgets_the_failed_ones_run(team: Team)
     team.write("b", SHOP)
     team.fail("api")
     assert not team.deploy()
-    team.deploy(rollback=True)
+    assert team.deploy(rollback=True, to=PurePosixPath(record_of(team.fleet).current).name)
     assert jobs(team.fleet) == []
     team.fleet.modes = {}
 

@@ -49,7 +49,7 @@ class DeployOptions(NamedTuple):
     is_dry: bool = False
     """``--dry-run``: Only show what would change."""
     leaves_data: Collection[str] = ()
-    """``--leave-data``: The programs that may move or be removed although their data stays."""
+    """``--leave-data``: The programs that may move or leave the file without their data."""
     without: Collection[str] = ()
     """``--without``: The machines that may be left out although they still run programs."""
     anyway: bool = False

@@ -34,7 +34,7 @@ def test_restart_loses_no_request_and_removal_leaves_only_data(tmp_path: Path) -
         shop.post("db")
         m1.write("/srv/blog/services.toml", BLOG)
         m1.run("waypost apply /srv/blog/services.toml")
-        options = "--remove --leave-data db"
+        options = "--remove"
         assert "feed of blog" in shop.deploy(release, code=4, options=options)
         shop.deploy(release, options=f"{options} --anyway")
 

@@ -124,8 +124,8 @@ def test_daily_work_on_staging_leaves_production_alone(tmp_path: Path) -> None:
         assert in_staging("api", "ls tmp; cat storage/upload") == "of-staging"
 
         # The caller in production does not need staging.
-        removal = "--namespace staging --remove --leave-data api --leave-data migrate"
-        assert "--leave-data" in deploy("--namespace staging --remove", code=64)
+        removal = "--namespace staging --remove"
+        assert "The volume storage stays in" in deploy(f"{removal} --dry-run")
         assert "shop.staging, in the namespace shop-staging" in deploy(f"{removal} --dry-run")
         m1.run("waypost apply --namespace staging /srv/blog/services.toml")
         assert "staging.feed of blog.staging" in deploy(removal, code=4)
