@@ -201,11 +201,13 @@ class DeployRegistry:
 
     async def splits(self) -> dict[str, dict[str, float]]:
         """Return the shares of the versions, for each of the file's services that has a split."""
+        shares = dict[str, dict[str, float]]()
         async with self._connect() as registry:
-            shares = {split.service: split.shares for split in (await registry.splits()).splits}
-
-        names = self._declared_names.items()
-        return {name: dict(shares[service]) for name, service in names if shares.get(service)}
+            for name, service in self._declared_names.items():  # A list of all may be cut short.
+                for split in (await registry.splits(service)).splits:
+                    if split.shares:
+                        shares[name] = dict(split.shares)
+        return shares
 
     async def set_split(self, name: str, shares: Mapping[str, float]) -> None:
         """Replace a service's split, or end it if there are no shares."""
