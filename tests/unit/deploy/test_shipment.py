@@ -303,9 +303,9 @@ def test_values_of_half_a_deploy_are_never_undone_silently(
     assert team.code == {"a"}
     assert (_in_use(team.fleet.m1, "api"), _in_use(team.fleet.m2, "web")) == in_use
     assert any("failed: P of api." in line for line in team.fleet.output)
-    for flags in {}, {"restarted": ["api"]}:
+    for restarted in (), ("api",):
         with pytest.raises(Rejected, match=r" P\b.*--env-file"):
-            team.deploy(**flags)
+            team.deploy(restarted=restarted)
     assert team.deploy(second)
     team.ship("c", text)
 
@@ -412,6 +412,21 @@ def test_rollback_that_would_change_nothing_names_the_way_back(team: Team, fault
     for _ in range(2):
         assert team.deploy(rollback=True, to=name)
         assert team.code == {"a"}
+
+
+def test_printed_rollback_lets_a_failed_releases_migration_run_again(team: Team) -> None:
+    text = job("migrate") + API
+    team.ship("a", text, SECRETS)
+    team.write("b", text)
+    team.fail("api")
+    assert not team.deploy()
+    team.fleet.modes = {}
+
+    _, _, name = team.fleet.output[-1].partition("--rollback --to ")
+    assert team.deploy(rollback=True, to=name)
+    assert team.deploy()
+
+    assert team.fleet.events[0].startswith("start migrate")
 
 
 def test_refused_dry_run_does_not_count_as_failed(team: Team) -> None:

@@ -428,7 +428,9 @@ class Shipment:
         if self._is_rollback or self._options.is_dry or not last:
             return
 
-        has_changed = self._folder != last and _placements(record) != _placements(self._record)
+        has_run_job = record.successes != self._record.successes  # A rollback lets it run again.
+        has_replaced = _placements(record) != _placements(self._record)
+        has_changed = self._folder != last and (has_run_job or has_replaced)
         if has_changed or {record.current, *record.unfinished} != {last}:
             self._reporter.note(f"To roll back, run: {self._rollback_command(last)}")
         else:

@@ -1,6 +1,7 @@
 """``waypost deploy --from``, over ssh to two machines whose sudo allows only Waypost."""
 
 import contextlib
+import json
 import os
 import re
 from collections.abc import Generator, Iterator
@@ -226,6 +227,10 @@ def test_rollback_has_todays_password(site: Site, current: str) -> None:
     site.deploy("--rollback")
     site.expect_serving(current)
     assert not any(site.has(machine, earlier_password) for machine in site.machines)
+
+    (shop,) = json.loads(site.machines[0].run("waypost ps shop --json"))["applications"]
+    site.deploy(f"--rollback --to {shop['release']}")
+    site.expect_serving(current)
 
 
 def test_other_application_cannot_read_a_release(site: Site) -> None:
