@@ -12,6 +12,7 @@ from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
 from tests.unit.deploy.tables import database, job, service
 from tests.unit.deploy.team import API, WEB, Team
+from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.shipping.shipment import BuildFailed
 from waypost._deploy.shipping.variables import Share, StoredShares
 from waypost._protocol.versions import V1
@@ -28,7 +29,8 @@ def _stored_text(host: Host) -> str:
 
 
 def _in_use(host: Host, program: str) -> str:
-    return "".join(file.read_text() for file in host.private.glob(f"{program}@*.env"))
+    version = UnitFiles(host.root, "shop").accepted()[program].version
+    return (host.private / f"{program}@{version}.env").read_text()
 
 
 def _current(team: Team) -> str:
@@ -471,13 +473,13 @@ def test_rollback_ends_well_after_a_kill_at_any_request(
         if team.deploy(SECRETS.replace("first", "second"), rollback=is_rollback):
             break
 
+        passwords = _in_use(fleet.m1, "api"), _in_use(fleet.m2, "web")
         try:
             assert team.deploy(rollback=True), fleet.output
         except Rejected as error:
             assert "would change nothing" in error.message  # noqa: PT017  (only after some kills)
         outcomes.append(team.code)
-        passwords = _in_use(fleet.m1, "api"), _in_use(fleet.m2, "web")
-        assert len({"first" in text for text in passwords}) == 1
+        assert (_in_use(fleet.m1, "api"), _in_use(fleet.m2, "web")) == passwords
 
     # A release that is killed before its first change has not begun.
     allowed = [{"b"}] if is_rollback else [{"b"}, {"c"}]
