@@ -130,6 +130,15 @@ def test_rollback_to_the_current_release_forgets_the_failed_ones_run(team: Team)
     assert jobs(team.fleet) == ["migrate"]
 
 
+def test_rollback_to_the_newest_release_moves_forward(team: Team) -> None:
+    for code in "aba":
+        team.ship(code, SHOP)
+
+    assert team.deploy(rollback=True)
+
+    assert (team.code, jobs(team.fleet)) == ({"b"}, ["migrate"])
+
+
 def test_shipped_job_can_be_restarted_after_a_removal(team: Team) -> None:
     team.ship("a", SHOP)
     assert team.deploy(is_removal=True)

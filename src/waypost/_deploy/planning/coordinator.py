@@ -469,8 +469,6 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
     if options.restarted:
         safeguards.check_restart(fleet, record, options.restarted)
 
-    shipping = options.shipping
-    is_rollback = shipping is not None and shipping.is_rollback
     plan = make_plan(
         fleet,
         record,
@@ -478,10 +476,10 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
         anyway=options.anyway,
         skips_canaries=options.skips_canaries,
         restarted=options.restarted,
-        is_rollback=is_rollback,
     )
 
-    if not (is_rollback or plan.attempt.is_rollback):
+    shipping = options.shipping
+    if not (plan.attempt.is_rollback or (shipping and shipping.is_rollback)):
         if not (options.restarted and record.current):  # After a removal, it starts everything.
             safeguards.check_firewalls(fleet)
         if shipping is None or shipping.variables != record.variables:

@@ -50,7 +50,6 @@ def make_plan(
     anyway: bool,
     skips_canaries: bool,
     restarted: Collection[str] = (),
-    is_rollback: bool = False,
 ) -> Plan:
     """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
 
@@ -61,14 +60,13 @@ def make_plan(
         anyway: Whether the user allows changes in an already deployed folder (``--anyway``).
         skips_canaries: Whether every new version only has to become healthy (``--now``).
         restarted: The programs to start again even if nothing has changed (``--restart``).
-        is_rollback: Whether the user has asked for ``--rollback``, even to the current release.
     """
     _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet, record)
 
     folder = fleet.lead_survey.folder
     attempt = attempt_of(record, folder, fleet.surveys, anyway=anyway, is_removal=fleet.is_removal)
-    is_forward = not (is_rollback or attempt.is_rollback) and job_rounds.is_forward(record, folder)
+    is_forward = not attempt.is_rollback and job_rounds.is_forward(record, folder)
     planner = _Planner(
         fleet, record, attempt, restarted, skips_canaries=skips_canaries, is_forward=is_forward
     )
