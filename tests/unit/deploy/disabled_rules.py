@@ -12,7 +12,9 @@ from waypost._deploy.planning import coordinator, plan, recognition, record, rec
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.procedures import Releaser
 from waypost._deploy.planning.schedule import Schedule
+from waypost._deploy.planning.splits import Splits
 from waypost._deploy.planning.step import Step
+from waypost._deploy.shipping.receiver import Receiver
 from waypost._deploy.state import MachineState
 from waypost._lifecycle.claim import Claim
 from waypost._protocol.native import applications, standing
@@ -46,6 +48,10 @@ def deploy_numbers(patch: pytest.MonkeyPatch) -> None:
 def job_successes(patch: pytest.MonkeyPatch) -> None:
     for module in plan, record_writer:
         patch.setattr(module, "with_success", lambda stored, *_: stored)
+
+
+def forgotten_runs(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(record_writer, "with_round", lambda stored, *_: stored)
 
 
 def record_copies(patch: pytest.MonkeyPatch) -> None:
@@ -128,3 +134,14 @@ def consent_for_volumes(patch: pytest.MonkeyPatch) -> None:
 
 def order_of_services(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Schedule, "_must_follow", lambda _, step, earlier: earlier.name != "api")
+
+
+def refusal_of_splits(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Splits, "refuse_replacements", lambda _: None)
+
+
+# Variables
+
+
+def values_of_failed_deploys(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Receiver, "_running_values", lambda *_: ({}, []))

@@ -5,6 +5,8 @@ with a clean deploy, which must succeed and converge.
 
     python -m tests.unit.deploy.histories --seconds 60     # searches, and prints each failing seed
     python -m tests.unit.deploy.histories --seed 7         # prints one history
+
+With ``--from``, both commands run ``shipped_histories`` instead.
 """
 
 import argparse
@@ -14,6 +16,7 @@ import re
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +25,9 @@ import pytest
 from tests.unit.deploy import disabled_rules
 from tests.unit.deploy.accidents import Accidents
 from tests.unit.deploy.host import Host
-from tests.unit.deploy.oracle import Command, Oracle, Violation
+from tests.unit.deploy.oracle import Command, Oracle
+from tests.unit.deploy.outcomes import Violation
+from tests.unit.deploy.shipped_histories import ShippedHistory
 from tests.unit.deploy.supervised import MACHINES, SupervisedFleet
 from tests.unit.deploy.tables import database, job, service, timer, worker
 from waypost._application.variables import env_file_name
@@ -92,20 +97,50 @@ class History:
         try:
             self._accidents.back_up()
             self._deploy_cleanly()
-            for step in self._random.choices(list(weights), list(weights.values()), k=_STEPS):
-                step()
-                self._oracle.check()
-                self._fleet.now_s += _STEP_S
-                self._oracle.check_at_rest()
-
-                if self._chance(0.7):
-                    self._accidents.regain_quorum()
+            self._take(self._random.choices(list(weights), list(weights.values()), k=_STEPS))
+            if self._chance(0.4):
+                self._take(self._recovery())
             self._converge()
         except Exception as error:
             error.add_note("\n".join(self.log))
             raise
 
+    def _take(self, steps: Iterable[Callable[[], None]]) -> None:
+        for step in steps:
+            step()
+            self._oracle.check()
+            self._fleet.now_s += _STEP_S
+            self._oracle.check_at_rest()
+
+            if self._chance(0.7):
+                self._accidents.regain_quorum()
+
+    def _recovery(self) -> Iterator[Callable[[], None]]:
+        """Yield an upgrade that is undone, with its data. Few random steps would repeat it."""
+        earlier = self._current
+        self._add_release()
+        upgrade = self._folder
+        yield self._converge
+
+        if self._chance(0.3):
+            yield self._remove
+        else:
+            self._folder = earlier
+            yield self._deploy_again
+        self.log.append("the database is emptied, or an earlier dump is restored")
+        if self._chance(0.3):
+            jobs = sorted(self._releases[self._current].homes.keys() & {"migrate", "seed"})
+            yield lambda: self._restart(jobs)
+
+        weights = self._accidents.weights
+        yield from self._random.choices(list(weights), list(weights.values()), k=3)
+        self._folder = upgrade
+
     # Deploys
+
+    def _deploy_again(self) -> None:
+        command = self._command_for(self._choose_machines(), move_chance=0)
+        self._deploy(command, {}, may_be_interrupted=self._chance(0.3))
 
     def _deploy_at_random(self) -> None:
         if self._chance(0.2):
@@ -139,12 +174,12 @@ class History:
         self._folder = f"r{len(self._releases) + 1}"
         self._releases[self._folder] = _Release(dict(latest.homes), db_version, spool)
 
-    def _restart(self) -> None:
+    def _restart(self, jobs: Sequence[str] = ()) -> None:
         self._folder = self._current
         command = self._command_for(self._choose_machines(), move_chance=0)
 
         programs = [name for name in command.homes if name not in ("migrate", "report", "seed")]
-        command = command._replace(restart=self._random.choice(programs))
+        command = command._replace(restart=self._random.choice(jobs or programs))
         self._deploy(command, {}, may_be_interrupted=True)
 
     def _remove(self) -> None:
@@ -233,6 +268,7 @@ class History:
         if self._is_asked_about_volume(command, without):
             command = command._replace(leaves="db mail")
 
+        fleet.counts.clear()  # A fault's distance counts from the beginning of this deploy.
         fault = self._choose_fault(command) if may_be_interrupted else ""
         self.log.append(
             f"deploy {command} without {without}, secret {self._secret}, "
@@ -299,8 +335,6 @@ class History:
             )
         except WaypostError as error:
             return "--leave-data mail" in error.message
-        finally:
-            self._fleet.counts.clear()
         return False
 
     def _file_text(self) -> str:
@@ -365,7 +399,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
     parser.add_argument("--seconds", type=float, default=0, help="how long to try further seeds")
     parser.add_argument("--without", metavar="RULE", help="a function in disabled_rules")
+    parser.add_argument("--from", dest="ships", action="store_true", help="deploy with --from")
     options = parser.parse_args()
+    kind = ShippedHistory if options.ships else History
 
     deadline_s = time.monotonic() + options.seconds
     deploys = 0
@@ -374,7 +410,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as monkeypatch:
             if options.without:
                 getattr(disabled_rules, options.without)(monkeypatch)
-            history = History(seed, Path(folder).resolve(), monkeypatch)
+            history = kind(seed, Path(folder).resolve(), monkeypatch)
             try:
                 history.run()
             except (AssertionError, WaypostError) as error:

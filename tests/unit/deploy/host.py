@@ -45,6 +45,7 @@ class Host:
         failing: The beginnings of the commands that fail.
         has_process: Whether the process that serves the latest deploy is still alive.
         on_survey: A function that gives this machine another copy of the release.
+        on_start: The function to call with this machine and a unit whose program starts.
         grants: The programs that the machine may run, or None for an admin.
         token_file: The mode and the owner of /etc/waypost.token, or None if it does not exist.
     """
@@ -75,6 +76,7 @@ class Host:
         self.failing = list[str]()
         self.busy_ports = set[int]()
         self.on_survey: Callable[[], object] = lambda: None
+        self.on_start: Callable[[Host, str], object] = lambda *_: None
         self.restarts = dict[str, int]()
         self._started_s = dict[str, float]()
         self._changes = dict[str, tuple[float, str]]()
@@ -290,6 +292,7 @@ class Host:
         files = [bind.partition(":")[0] for bind in self.setting(unit, "BindReadOnlyPaths")]
         files.append(self.setting(unit, "LoadCredential")[0].partition(":")[2])
         assert all(Path(file).exists() for file in files)
+        self.on_start(self, unit)
 
         mode = self.mode(unit)
         if mode in _ENDINGS:

@@ -4,7 +4,8 @@
    successful deploy or a later one has named.
 2. No program of the accepted release is stopped, unless a later deploy has replaced it, has moved
    it, or has succeeded without its machine.
-3. No one-time job runs again after a deploy has reported its success.
+3. No one-time job runs again after a deploy has reported its success, unless it is restarted, or
+   has no version and a rollback or a removal has come between. ``job_runs`` says when it must run.
 4. Except in a rollback, api has been replaced before a new version of its caller web starts.
 5. A deploy that is neither refused nor interrupted leaves only accepted versions running.
 6. A successful restart replaces every replica of its program, and needs no canary unless the
@@ -34,18 +35,17 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.unit.deploy.outcomes import is_rollback
+from tests.unit.deploy.host import Host, title_of
+from tests.unit.deploy.job_runs import JobRuns
+from tests.unit.deploy.outcomes import Violation, is_rollback
 from tests.unit.deploy.process import Process, Replica
 from tests.unit.deploy.supervised import MACHINES, SupervisedFleet, SupervisedHost
 
 _REGISTRY = "registry"
 
-_Run = tuple[str, str, str]
-"""A job that must run only once: its name, its folder or version, and a machine's serial or ""."""
-
-
-class Violation(AssertionError):
-    """A check has failed."""
+_Run = tuple[str, str, str, int]
+"""A job that must run only once: its name, its folder or version, a machine's serial or "", and the
+number of deploys before it that may have been rollbacks or removals."""
 
 
 class Command(NamedTuple):
@@ -119,6 +119,10 @@ class Oracle:
         """How often each machine was renamed while it had no units."""
         self._known_runs = {place: set[_Run]() for place in (_REGISTRY, *MACHINES)}
         """The successes that the registry and each machine with a node must know."""
+        self._retreats = 0
+        self._jobs = JobRuns()
+        for host in fleet.machines.values():
+            host.on_start = self._note_start
 
     def before_deploy(self, command: Command) -> None:
         self._data_homes |= command.data_homes
@@ -146,6 +150,7 @@ class Oracle:
             self._check_removal(command)
 
         self._check_runs(command, is_interrupted=is_interrupted)
+        self._check_migration(command, has_succeeded=has_succeeded, is_interrupted=is_interrupted)
         if not is_interrupted:
             self._check_order()
         if not is_interrupted and "prepare" in self._fleet.registry.requests:
@@ -192,6 +197,7 @@ class Oracle:
             self._excused |= self._behind & memory.excused.union(*self._absences[memory.deploys :])
             self._excused |= memory.excused & {_REGISTRY}
             self._uploads.clear()
+            self._jobs.lose_record()
 
     def restore_foreign(self) -> None:
         self.restore(Memory(0, set(), {_REGISTRY, *MACHINES}), "")
@@ -386,7 +392,27 @@ class Oracle:
             if working or (remains and host.name in command.machines):
                 raise Violation(f"A removal has left {working or remains} on {host.name}.")
 
-    # No job runs again after a known success.
+    # A job runs when it must, and not again after a known success.
+
+    def _note_start(self, host: Host, unit: str) -> None:
+        program, label = title_of(unit).split()
+        if program == "migrate" and host.mode(unit) != "crash":
+            self._jobs.note_run(label.partition(".")[0])
+
+    def _check_migration(
+        self, command: Command, *, has_succeeded: bool, is_interrupted: bool
+    ) -> None:
+        if command.is_removal or self._jobs.direction(command.folder) != "forward":
+            self._retreats += 1
+
+        if command.restart:
+            self._jobs.after_restart(command.folder, command.restart, has_succeeded=has_succeeded)
+        elif not command.is_removal:
+            self._jobs.after_deploy(
+                command.folder, has_succeeded=has_succeeded, may_be_accepted=is_interrupted
+            )
+        else:
+            self._jobs.after_removal(has_succeeded=has_succeeded)
 
     def _check_runs(self, command: Command, *, is_interrupted: bool) -> None:
         # A success is lost if the registry was restored, and no machine that knows it takes part.
@@ -397,8 +423,11 @@ class Oracle:
         events = "\n".join(self._fleet.events)
         for job, label, machine in re.findall(r"start (migrate|seed) (\S+) (\S+)", events):
             identity = f"{hosts[machine].serial} {self._unrecognized[machine]}"
-            run = job, label, identity if command.homes[job] == "all" else ""
-            if run in known:
+            place = identity if command.homes[job] == "all" else ""
+            run = job, label.partition(".")[0], place, self._retreats if job == "migrate" else 0
+            repeats_none = self._jobs.direction(command.folder) in ("back", "nowhere")
+            is_known = run in known or (repeats_none and any(run[:3] == old[:3] for old in known))
+            if is_known and job != command.restart:
                 raise Violation(f"A job has run again: {job} {label} on {machine}.")
 
             # A success is not known before the command has reported it.

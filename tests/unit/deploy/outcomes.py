@@ -6,6 +6,10 @@ from waypost._deploy.state import MachineState
 from waypost._protocol.native.applications import ApplicationRecord, supersession_of
 
 
+class Violation(AssertionError):
+    """A check of a generated history has failed."""
+
+
 def record_of(fleet: Fleet) -> ApplicationRecord:
     assert fleet.registry.record is not None
     return fleet.registry.record

@@ -63,6 +63,7 @@ class Process:
         self._token_file = Path(host.setting(service, "LoadCredential")[0].partition(":")[2])
         self.confirmation: Confirmation | None = None
 
+        self._credential: str | None = None
         self._is_copy = False
         self._claim = Claim(lambda _: self._note_original())
         self._start()
@@ -111,11 +112,13 @@ class Process:
 
     def _start(self) -> None:
         credential = self._token_file.read_text().strip().removeprefix("WAYPOST=")
-        self._token, _, addresses = credential.partition("@")
-        self._server = ConnectionString(addresses=parse_addresses(addresses), fingerprint="f")
-        self._members = list[str]()
-        self._recall_nodes()
-        if self.host.has_node:
+        if credential != self._credential:  # A timer starts often, and nearly always with the same.
+            self._credential = credential
+            self._token, _, addresses = credential.partition("@")
+            self._server = ConnectionString(addresses=parse_addresses(addresses), fingerprint="f")
+            self._members = list(self._fleet.members if self.host.has_node else ())
+            self._recall_nodes()
+        elif self.host.has_node:
             self._learn_members()
 
     def _learn_members(self) -> None:

@@ -5,6 +5,7 @@ further nodes elsewhere, so its quorum is a separate switch.
 """
 
 import itertools
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -206,6 +207,7 @@ class SupervisedFleet(Fleet):
         self.namespace = namespace
         self._numbers = itertools.count(4)
         super().__init__(folder, monkeypatch)
+        monkeypatch.setattr(os, "fsync", lambda _: None)  # A simulated power cut loses no write.
 
         self.members = list[str]()
         self._holders = dict[tuple[str, str], Process]()
