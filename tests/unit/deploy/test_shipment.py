@@ -15,6 +15,7 @@ from tests.unit.deploy.team import API, WEB, Team
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.shipping.shipment import BuildFailed
 from waypost._deploy.shipping.variables import Share, StoredShares
+from waypost._deploy.state import MachineState
 from waypost._protocol.versions import V1
 from waypost.errors import Invalid, Rejected
 
@@ -429,6 +430,101 @@ def test_printed_rollback_lets_a_failed_releases_migration_run_again(team: Team)
     assert team.deploy()
 
     assert team.fleet.events[0].startswith("start migrate")
+
+
+def test_plain_rollback_forgets_the_migration_of_a_release_that_has_failed_twice(
+    team: Team,
+) -> None:
+    text = job("migrate") + API
+    team.ship("a", text, SECRETS)
+    team.ship("b", text)
+    team.write("c", text)
+    team.fail("api")
+    for _ in range(2):
+        assert not team.deploy()
+        assert team.fleet.output[-1].endswith(f"--rollback --to {_current(team)}")
+    team.fleet.modes = {}
+
+    assert team.deploy(rollback=True)
+    assert team.code == {"b"}
+    assert team.deploy()
+
+    assert team.fleet.events[0].startswith("start migrate")
+
+
+def test_migration_from_before_the_last_success_needs_no_rollback(team: Team) -> None:
+    text = job("migrate") + API
+    team.ship("a", text, SECRETS)
+    team.write("b", text)
+    team.fail("api")
+    assert not team.deploy()
+    team.fleet.modes = {}
+    team.ship("c", text)
+
+    team.write("d", text.replace("$PASSWORD", "$NEW"))
+    with pytest.raises(Invalid):
+        team.deploy()
+
+    with pytest.raises(Rejected, match="would change nothing"):
+        team.deploy(rollback=True)
+
+
+@pytest.mark.parametrize("has_node", [True, False])
+def test_outdated_record_deletes_no_accepted_release(team: Team, has_node: bool) -> None:
+    fleet = team.fleet
+    if has_node:
+        fleet.m2.has_node, fleet.m2.grants = True, None
+    text = service("api", "m2")
+    team.ship("a", text)
+    backup = fleet.registry.record
+    assert backup
+    for code in "bcd":
+        team.ship(code, text)
+    fleet.registry.record = backup
+    MachineState(fleet.m1.root, "shop").store_copy(backup)
+
+    team.write("e", service("api", "m2", **{"env.KEY": "$MISSING"}))
+    with pytest.raises(Invalid):
+        team.deploy()
+
+    assert set(team.stored_code(fleet.m2)) >= set("abcd")
+
+
+def test_failed_rebuild_leaves_the_folder_of_a_job_with_a_version(team: Team) -> None:
+    text = 'build = "make"\n' + job("user", version="$NAME") + service("api")
+    team.ship("a", text, "NAME=a")
+    team.write("b", text)
+    team.fail("api")
+    assert not team.deploy("NAME=b")
+    team.fails_on = "m1"
+    with suppress(BuildFailed):
+        assert not team.deploy("NAME=b")
+    team.fails_on = ""
+    team.fleet.modes = {}
+
+    team.ship("c", text, "NAME=b")
+
+    assert "b" in team.stored_code(team.fleet.m1)
+
+
+@pytest.mark.parametrize("others", ["", database()], ids=["alone", "with a database"])
+@pytest.mark.parametrize("code", ["a", "b"])
+def test_first_machines_key_repeats_no_migration(team: Team, code: str, others: str) -> None:
+    fleet = team.fleet
+    fleet.m2.has_node, fleet.m2.grants = True, None
+    text = 'build = "make $MODE"\n' + job("migrate") + service("api") + others
+    team.ship("a", text, "MODE=fast")
+    fleet.registry.key = "another key"
+    (fleet.m2.private / "key").write_text("another key")
+    team.write(code, text)
+
+    events = list[str]()
+    for hosts in "m2 m1", "m2 m1", "m1 m2":
+        assert team.deploy(hosts=hosts)
+        events += fleet.events
+
+    assert sum(event.startswith("start migrate") for event in events) == (code == "b")
+    assert not any(event.startswith("start db") for event in events)
 
 
 def test_refused_dry_run_does_not_count_as_failed(team: Team) -> None:

@@ -116,6 +116,21 @@ class Receiver(Machine):
             stored_key=self._state.key(),
         )
 
+    def accepted_releases(self, latest_deploy: int) -> list[str]:
+        """Return the folders that may be accepted, although a record does not say so."""
+        # A machine without a node has no copy, but its programs show that a deploy was missed.
+        for name, accepted in UnitFiles(self._root, self._source).accepted().items():
+            confirmation = self._state.confirmation(name, accepted.version)
+            if confirmation and confirmation.deploy > latest_deploy:
+                return self.releases.folders()
+
+        copy = self._state.record_copy()
+        return [release.folder for release in copy.releases if release.is_accepted] if copy else []
+
+    def store_key(self, key: str) -> None:
+        """Replace the stored secret for hashes."""
+        systemd_host.write_file(self._state.directory / "key", key, 0o600)
+
     def note_attempt(self) -> None:
         """Count this command as failed until it succeeds. A failed deploy keeps its way back."""
         earlier = self._unfinished()

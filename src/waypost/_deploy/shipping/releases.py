@@ -76,6 +76,9 @@ class Releases:
     def folder_of(self, name: str) -> str:
         return str(self._folder(name))
 
+    def folders(self) -> list[str]:
+        return list(map(self.folder_of, self._names()))
+
     def is_complete(self, name: str) -> bool:
         """Return True if a release can be deployed."""
         claim = self._claim(name)
@@ -258,8 +261,11 @@ class Releases:
         files = UnitFiles(self._root, self._source)
         for unit, mark in files.marks().items():
             folders = _WORKING_DIRECTORY.findall((files.directory / unit).read_text())
-            if mark.accepted and (counts_past_jobs or not mark.accepted.runs_once):
-                folders.append(mark.accepted.folder)
+            if accepted := mark.accepted:
+                # No later release gives a job with a ``version`` another folder.
+                is_lasting = not accepted.runs_once or accepted.job_key.startswith("version ")
+                if counts_past_jobs or is_lasting:
+                    folders.append(accepted.folder)
             yield from map(os.path.realpath, folders)
 
         for process in self._root.glob("proc/[0-9]*"):

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple, Self
 
@@ -25,7 +24,7 @@ from waypost._deploy import units
 from waypost._deploy.connection import in_background
 from waypost._deploy.messages import PROGRESS_S
 from waypost._deploy.on_machine.survey import require_application
-from waypost._deploy.planning import safeguards
+from waypost._deploy.planning import job_rounds, safeguards, versioning
 from waypost._deploy.planning.coordinator import Deploy, DeployOptions
 from waypost._deploy.planning.fleet import lead_without_node, locked, survey_fleet
 from waypost._deploy.planning.plan import Plan, listed
@@ -117,11 +116,7 @@ class Shipment:
         if not options.is_same_application:
             safeguards.check_origin(self._record, project.origin)
 
-        # A stored key outlives a rotation. Only a machine with a node knows the lead's own key.
-        histories = chain([history], (machine.history() for machine in machines[1:]))
-        stored = (each.stored_key for each in histories if each and each.key == history.key)
-        self._key = next(filter(None, stored), history.key)
-
+        self._key = self._choose_key(history)
         earlier = self._unfinished.return_to if self._unfinished else ""
         self._last_success = earlier or self._record.current
         """The current release, unless its command failed after it had been accepted."""
@@ -168,7 +163,8 @@ class Shipment:
             )
 
         is_plain_rollback = self._is_rollback and not self._to
-        if is_plain_rollback and self._folder == self._record.current and _is_idle(deploy.plan):
+        is_idle = _is_idle(deploy.plan) and not _has_failed_release_run_job(self._record)
+        if is_plain_rollback and self._folder == self._record.current and is_idle:
             raise self._idle_rollback()
         return deploy
 
@@ -202,6 +198,32 @@ class Shipment:
                 machine.releases.discard(PurePosixPath(self._folder).name)
 
     # Before the deploy
+
+    def _choose_key(self, history: History) -> str:
+        """Return the key for hashes, and leave the machines with no other one."""
+        # A stored key outlives a rotation. Only a machine with a node knows the lead's own key.
+        stored = dict[Receiver, str]()
+        for machine in self._machines.values():
+            own = history if machine is self._lead else machine.history()
+            if own and own.key == history.key and own.stored_key:
+                stored[machine] = own.stored_key
+
+        key = next(iter(stored.values()), history.key)
+        if len(set(stored.values())) > 1 and self._record.current:
+            with suppress(WaypostError):  # A machine may lack the release or its variables.
+                key = self._key_of_current_release()
+                for machine in () if self._options.is_dry else stored:
+                    machine.store_key(key)
+        return key
+
+    def _key_of_current_release(self) -> str:
+        record = self._record
+        machines = list(self._machines.values())
+        text = self._lead.file_of(record.current)
+        for machine in machines:
+            machine.use_variables(text, None, record.variables, machine is self._lead, True)
+        fleet = survey_fleet(machines, record.current, None, self._options.environment)
+        return versioning.with_common_key(fleet, record).lead_survey.version_key
 
     def _use_variables(self, text: str) -> None:
         """Let each machine choose its variables for the release that has a services.toml."""
@@ -349,6 +371,8 @@ class Shipment:
     def _delete_failed_releases(self, name: str, *, will_build: bool) -> None:
         """Free their space. A failed build's result may be at fault, so this one is built again."""
         accepted = [release.folder for release in self._record.releases if release.is_accepted]
+        for machine in self._machines.values():  # The record may be out of date.
+            accepted += machine.accepted_releases(self._record.deploy)
 
         def delete(_: str, machine: Receiver) -> None:
             machine.releases.prune([*accepted, self._folder])
@@ -428,9 +452,8 @@ class Shipment:
         if self._is_rollback or self._options.is_dry or not last:
             return
 
-        has_run_job = record.successes != self._record.successes  # A rollback lets it run again.
         has_replaced = _placements(record) != _placements(self._record)
-        has_changed = self._folder != last and (has_run_job or has_replaced)
+        has_changed = (self._folder != last and has_replaced) or _has_failed_release_run_job(record)
         if has_changed or {record.current, *record.unfinished} != {last}:
             self._reporter.note(f"To roll back, run: {self._rollback_command(last)}")
         else:
@@ -503,6 +526,20 @@ def _is_idle(plan: Plan) -> bool:
         if step.batches or step.pausing or stops:
             return False
     return True
+
+
+def _has_failed_release_run_job(record: ApplicationRecord) -> bool:
+    """Return True if a failed deploy has left a job's success that a rollback would forget."""
+    if record.deploy <= record.completed:
+        return False
+
+    folders = {release.folder for release in record.releases} - {record.current}
+    return any(
+        job_rounds.key_of(record, job, folder, is_forward=True) in keys
+        for folder in folders
+        if job_rounds.is_forward(record, folder)
+        for job, keys in record.successes.items()
+    )
 
 
 def _placements(record: ApplicationRecord) -> set[tuple[str, str, str, int]]:
