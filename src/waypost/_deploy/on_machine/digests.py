@@ -47,8 +47,7 @@ def digest_of(program: LocalProgram, folder: Path, all_programs: Mapping[str, Fi
 
 def hashed_variables(program: FileProgram) -> set[str]:
     """Return the variables whose change makes a new version of a program."""
-    table = msgspec.structs.asdict(program.table)
-    return variables_in([value for key, value in table.items() if key not in _NOT_HASHED])
+    return variables_in(_hashed_table(program, {}))
 
 
 def earlier_digests_of(program: LocalProgram, folder: Path) -> tuple[str, ...]:
@@ -83,7 +82,7 @@ def _digest(
 
 
 def _hashed_table(
-    program: LocalProgram, all_programs: Mapping[str, FileProgram]
+    program: LocalProgram | FileProgram, all_programs: Mapping[str, FileProgram]
 ) -> dict[str, object]:
     """Return those keys of a program's table in services.toml that go into the hash."""
     table = dict[str, object]()

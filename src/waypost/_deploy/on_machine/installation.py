@@ -176,17 +176,13 @@ class Installation:
 
     # The beginning of a deploy
 
-    def begin(self, beginning: Beginning, version_key: str) -> None:
-        """Prepare the machine, undo an interrupted deploy, and confirm the programs that stay.
-
-        ``version_key`` is the secret for the hashes in the names of versions, which is stored for
-        later deploys. It is "" on a machine without an admin's access to the registry.
-        """
+    def begin(self, beginning: Beginning) -> None:
+        """Prepare the machine, undo an interrupted deploy, and confirm the programs that stay."""
         self._deploy = beginning.deploy
         self._record_id = beginning.record_id
         self._revision = beginning.revision
 
-        self.state.create(version_key, self.inheritance())
+        self.state.create(beginning.version_key, self.inheritance())
         if beginning.is_copy:
             self._disown()
         self._update_manifests(beginning)

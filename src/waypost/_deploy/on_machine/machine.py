@@ -189,7 +189,7 @@ class Machine:
         """
         self._has_begun = True
         needrestart.exclude_units(self._root)
-        self._installation.begin(beginning, beginning.version_key)
+        self._installation.begin(beginning)
 
         causes = dict[str, str]()
         for name in self._release.programs:

@@ -9,6 +9,6 @@
 
 A machine is *absent*, or *left out*, if the record gives it programs, but it is not in this deploy.
 
-A one-time job runs once for each *job key*, which is its version or else the release folder.
-``record.successes[job][key]`` lists the machines on which it has succeeded.
+A one-time job runs once for each *job key*, which is its version or else the release folder and
+the round (``job_rounds``). ``record.successes[job][key]`` lists the machines on which it succeeded.
 """

@@ -120,10 +120,7 @@ class Deploy:
             skips_canaries=options.skips_canaries,
         )
         self._releaser = Releaser(self._context)
-        is_rollback = plan.attempt.is_rollback or bool(
-            self._shipping and self._shipping.is_rollback
-        )
-        if not (is_rollback or options.skips_canaries):
+        if not (_is_rollback(plan, options) or options.skips_canaries):
             self._releaser.splits.refuse_replacements()
         self._schedule = Schedule(plan, self._releaser.pause)
 
@@ -460,6 +457,10 @@ class Deploy:
             self._reporter.warning(error.message)
 
 
+def _is_rollback(plan: Plan, options: DeployOptions) -> bool:
+    return plan.attempt.is_rollback or bool(options.shipping and options.shipping.is_rollback)
+
+
 def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
     """Return the plan, or raise an error if a safeguard forbids it."""
     if options.is_removal:
@@ -478,11 +479,10 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
         restarted=options.restarted,
     )
 
-    shipping = options.shipping
-    if not (plan.attempt.is_rollback or (shipping and shipping.is_rollback)):
+    if not _is_rollback(plan, options):
         if not (options.restarted and record.current):  # After a removal, it starts everything.
             safeguards.check_firewalls(fleet)
-        if shipping is None or shipping.variables != record.variables:
+        if options.shipping is None or options.shipping.variables != record.variables:
             safeguards.check_skipped_jobs(fleet, plan)
 
     # No other application may still call a service that this deploy removes.
