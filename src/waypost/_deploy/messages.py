@@ -126,7 +126,7 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     changed_file: str = ""
     """If it is pinned, a file in its ``directory`` that its accepted version lacks in this form."""
     missed_values: tuple[str, ...] = ()
-    """The keys of a job's ``env`` with new values, if its ``version`` is an unchanged variable."""
+    """The keys of a job's ``env`` that may have new values, if its ``version`` is a variable."""
 
 
 class Inheritance(msgspec.Struct, frozen=True, kw_only=True):

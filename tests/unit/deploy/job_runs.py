@@ -1,7 +1,7 @@
 """Checks that the job migrate, which has no ``version``, has run whenever a deploy moves forward.
 
-A team may restore an earlier dump after any rollback, and empty the database after any removal. So
-only the runs since then count.
+A team may restore an earlier dump after any rollback or before it restarts the job, and empty the
+database after any removal. So only the runs since then count.
 
 A release gets its age when it is accepted, and until then it is as new as its latest attempt. No
 user can tell whether an interrupted deploy has accepted its release, so an age is a range.
@@ -76,6 +76,8 @@ class JobRuns:
     def after_restart(self, release: str, program: str, *, has_succeeded: bool) -> None:
         if has_succeeded and program == "migrate" and release not in self._runs:
             raise Violation(f"A restored database was not migrated: {release}.")
+        if has_succeeded and program == "migrate":
+            self._migrated.clear()
         self._tried.add(release)
         self._migrated |= self._runs
         self._runs = set()

@@ -11,6 +11,7 @@ from tests.unit.deploy.team import Team
 from waypost.errors import Rejected
 
 SHOP = job("migrate") + job("seed", version="1") + service("api")
+USER = job("user", version="$NAME", **{"env.SECRET": "$PASSWORD"}) + service("api")
 
 
 @pytest.fixture
@@ -31,6 +32,7 @@ def jobs(fleet: Fleet) -> list[str]:
         "r1* r2* r1 r3* r2 r3*",
         "r1* r2* r1 r2*! r2",
         "r1* r2*! r2! r1 r2*",
+        "r1* r2*! r1 r3* r2*! r3 r2*",
         "r1* r2*! r3* r4* r3 r4*",
         "r1* r2* r3*! r1 r2 r3*",
         "r1* remove r1* r1",
@@ -92,6 +94,49 @@ def test_restart_between_two_attempts_repeats_no_job(fleet: Fleet) -> None:
     assert jobs(fleet) == []
 
 
+@pytest.mark.parametrize(("name", "repeated"), [("migrate", ["migrate"]), ("seed", [])])
+def test_restart_of_a_migration_forgets_the_failed_releases_run(
+    team: Team, name: str, repeated: list[str]
+) -> None:
+    team.ship("a", SHOP)
+    team.write("b", SHOP)
+    team.fail("api")
+    assert not team.deploy()
+    team.fleet.modes = {}
+    assert team.deploy(restarted=[name])
+
+    assert team.deploy()
+
+    assert jobs(team.fleet) == repeated
+
+
+def test_repetition_keeps_the_keys_that_earlier_builds_know(fleet: Fleet) -> None:
+    fleet.install("r1", SHOP)
+    fleet.release("r2", SHOP, api="crash")
+    assert not fleet.deploy("r2")
+    fleet.install("r3", SHOP)
+    assert fleet.deploy("r3")
+
+    fleet.install("r4", SHOP)
+
+    assert record_of(fleet).current in record_of(fleet).successes["migrate"]
+
+
+def test_restart_with_the_file_follows_a_failed_deploy_with_new_values(team: Team) -> None:
+    text = job("migrate") + service("api", **{"env.P": "$P"}) + service("web", calls=["api"])
+    team.ship("a", text, "P=1")
+    first = PurePosixPath(record_of(team.fleet).current).name
+    team.write("b", text)
+    team.fail("web")
+    assert not team.deploy("P=2")
+    team.fleet.modes = {}
+    assert team.deploy(rollback=True, to=first)
+
+    assert team.deploy("P=2", restarted=["migrate"])
+
+    assert (team.code, jobs(team.fleet)) == ({"a"}, ["migrate"])
+
+
 @pytest.mark.parametrize("name", ["migrate", "seed", "purge"])
 def test_restart_runs_a_job_each_time(fleet: Fleet, name: str) -> None:
     fleet.install("r1", SHOP + job("purge", after=["api"]))
@@ -148,9 +193,52 @@ def test_shipped_job_can_be_restarted_after_a_removal(team: Team) -> None:
     assert jobs(team.fleet) == ["migrate", "seed"]
 
 
+def test_earlier_user_is_refused_unless_it_has_its_latest_password(team: Team) -> None:
+    team.ship("a", USER, "NAME=a\nPASSWORD=1")
+    assert team.deploy("NAME=b\nPASSWORD=2")
+
+    with pytest.raises(Rejected, match=r"may have a new value for SECRET.*--restart user"):
+        team.deploy("NAME=a\nPASSWORD=3")
+    assert not team.fleet.events
+
+    assert team.deploy("NAME=a\nPASSWORD=1")
+    assert jobs(team.fleet) == []
+    assert team.deploy("NAME=a\nPASSWORD=3", restarted=["user"])
+    assert jobs(team.fleet) == ["user"]
+    assert team.deploy("NAME=b\nPASSWORD=2")
+    with pytest.raises(Rejected, match="--restart user"):
+        team.deploy("NAME=a\nPASSWORD=1")
+
+
+def test_rollback_to_an_earlier_user_is_never_refused(fleet: Fleet) -> None:
+    for name, user in ("r1", "a"), ("r2", "b"):
+        fleet.release(name, USER, env=f"NAME={user}\nPASSWORD=1")
+        assert fleet.deploy(name)
+    fleet.release("r1", USER, env="NAME=a\nPASSWORD=3")
+
+    assert fleet.deploy("r1")
+
+
+def test_key_that_the_job_has_never_had_blocks_no_other_secret(team: Team) -> None:
+    text = USER + 'services.api.run.env = { K = "$K", M = "$M" }\n'
+    team.ship("a", text, "NAME=a\nPASSWORD=1\nM=x\nK=1")
+    team.ship("b", text + 'jobs.user.env.M = "${M:-y}"\n')
+
+    assert team.deploy("NAME=a\nPASSWORD=1\nM=x\nK=2")
+
+    assert started(team.fleet) == ["api"]
+
+
+def test_password_alone_is_refused_in_staging_too(team: Team) -> None:
+    team.write("a", USER)
+    assert team.deploy("NAME=a\nPASSWORD=old", environment="staging")
+
+    with pytest.raises(Rejected, match="user has a new value for SECRET"):
+        team.deploy("NAME=a\nPASSWORD=new", environment="staging")
+
+
 def test_shipped_password_alone_is_refused_until_its_job_runs(team: Team) -> None:
-    text = job("user", version="$NAME", **{"env.SECRET": "$PASSWORD"}) + service("api")
-    team.ship("a", text, "NAME=a\nPASSWORD=old")
+    team.ship("a", USER, "NAME=a\nPASSWORD=old")
 
     with pytest.raises(Rejected, match="user has a new value for SECRET"):
         team.deploy("NAME=a\nPASSWORD=new")

@@ -12,6 +12,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from waypost._application.environments import in_environment
+from waypost._application.files import configuration_in
 from waypost._application.programs import variables_in
 from waypost._application.saved_variables import read_saved
 from waypost._application.variables import expanded
@@ -28,7 +30,7 @@ from waypost._deploy.systemctl import states_of, systemctl
 from waypost._os.files import create_directory
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.applications import Confirmation
+from waypost._protocol.native.applications import Confirmation, environment_of
 from waypost.errors import Invalid
 
 
@@ -113,25 +115,33 @@ class AcceptedPrograms:
         return {name: accepted for name, accepted in self.versions().items() if name in undamaged}
 
     def missed_values(self, name: str) -> tuple[str, ...]:
-        """Return the changed keys of a job's ``env``, if its version is an unchanged variable."""
+        """Return the keys of a job's ``env`` that may have changed, if its version is a variable.
+
+        Only the latest run's values are saved, so they say nothing about another version's.
+        """
         program = self._release.programs[name]
         accepted = self._files.accepted().get(name)
+        of_version = variables_in(getattr(program.table, "version", ""))
         key = job_key_of(self._release.specs[name].version or "", "")
-        is_variable = bool(variables_in(getattr(program.table, "version", "")))
-        if not (is_variable and key and accepted and accepted.job_key == key):
+        if not (of_version and key and accepted and accepted.runs_once):
             return ()
 
-        file = self._state.saved_file(name, accepted.version, "env")
-        if not file.exists():
-            return ()
+        texts = {variable: str(value) for variable, value in program.table.env.items()}
+        if accepted.job_key != key:
+            return tuple(each for each, text in texts.items() if variables_in(text) - of_version)
 
-        earlier = read_saved(file, {})
+        file = self._state.saved_file(name, accepted.version, "toml")
         changed = list[str]()
-        for variable, value in program.table.env.items():
-            text = str(value)
-            with suppress(Invalid):  # The job did not have that variable from the file.
-                if expanded(text, earlier) != expanded(text, program.from_env_file):
-                    changed.append(variable)
+        with suppress(FileNotFoundError, Invalid):  # An earlier build may have had another syntax.
+            earlier = read_saved(self._state.saved_file(name, accepted.version, "env"), {})
+            configuration = configuration_in(file, file.read_text("utf-8"))
+            saved = in_environment(configuration, environment_of(self._source)).programs.values()
+            used = variables_in([each.table.env for each in saved if each.identity("")[0] == name])
+            for variable, text in texts.items():
+                if variables_in(text) <= used:  # The job has never had a value for another.
+                    with suppress(Invalid):  # The job did not have that variable from the file.
+                        if expanded(text, earlier) != expanded(text, program.from_env_file):
+                            changed.append(variable)
         return tuple(changed)
 
     def fault(self, name: str) -> str:

@@ -2,8 +2,9 @@
 
 A user may restore or delete a database after either, so its migration must run again. Deleting the
 success would not last, because the machines and their copies of the record report it again.
-Each of these deploys therefore begins a *round*, which has its number. The key of a success is the
-release folder and the round, as in "/srv/r2 1700", or only the folder in round 0.
+Each of these deploys therefore begins a *round*, which has its number. So does the ``--restart`` of
+such a job, which follows a restore. The key of a success is the release folder and the round, as in
+"/srv/r2 1700", or only the folder in round 0.
 """
 
 from collections.abc import Collection, Iterable
@@ -29,13 +30,17 @@ def is_forward(record: ApplicationRecord, folder: str) -> bool:
     """Return True unless a deploy repeats the current release, or a newer one has run a job."""
     removal = _latest_round(record, "removal")
     is_current = folder == record.current and removal < record.completed
-    if is_current and set(record.unfinished) <= {folder}:
-        return False
+    is_repetition = is_current and set(record.unfinished) <= {folder}
+    return not (is_repetition or is_overtaken(record, folder))
 
+
+def is_overtaken(record: ApplicationRecord, folder: str) -> bool:
+    """Return True if a release newer than an accepted one has run a job since the last removal."""
     accepted = [release.folder for release in record.releases if release.is_accepted]
     if folder not in accepted:
-        return True
+        return False
 
+    removal = _latest_round(record, "removal")
     for keys in record.successes.values():
         # A failed release has no place among the accepted ones, but its run has one.
         folders = [folder_in(key) for key in keys if round_in(key) >= removal]
@@ -45,8 +50,8 @@ def is_forward(record: ApplicationRecord, folder: str) -> bool:
             else:
                 is_newer = bool(other) and folder in folders[:position]
             if is_newer:
-                return False
-    return True
+                return True
+    return False
 
 
 def key_of(record: ApplicationRecord, job: str, folder: str, *, is_forward: bool) -> str:

@@ -89,8 +89,7 @@ def make_plan(
         new_round = "removal"
         planner.warnings += _left_data(steps.values(), record)
     else:
-        # Without --from, the way back from a failed release is a deploy of the current one.
-        if not (is_forward or restarted):
+        if not is_forward and _may_undo_runs(fleet, record, attempt, restarted):
             new_round = "rollback"
         problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
         data_checks.require_consent(problems, leaves_data)
@@ -104,6 +103,25 @@ def make_plan(
 def listed(names: Iterable[str]) -> str:
     """Format names in alphabetical order, each only once."""
     return ", ".join(sorted(set(names)))
+
+
+def _may_undo_runs(
+    fleet: Fleet, record: ApplicationRecord, attempt: Attempt, restarted: Collection[str]
+) -> bool:
+    """Return True if a restore may go with a deploy that does not move forward."""
+    if restarted:
+        specs = [fleet.lead_survey.specs[name] for name in restarted]
+        return any(spec.runs_once and not spec.version for spec in specs)
+
+    # The way back from a failed release is a repetition of the current one. Only the machines know
+    # which release has run a job last, and which runs an interrupted deploy has left.
+    keys = list[str]()
+    for survey in fleet.surveys.values():
+        keys += [accepted.job_key for accepted in survey.accepted.values()]
+        keys += [key for runs in survey.unrecorded_runs.values() for key in runs]
+    folder = attempt.release.folder
+    has_other_run = any(job_rounds.folder_in(key) not in ("", folder) for key in keys)
+    return attempt.is_rollback or has_other_run or job_rounds.is_overtaken(record, folder)
 
 
 def _check_namespace(record: ApplicationRecord, namespace: str) -> None:

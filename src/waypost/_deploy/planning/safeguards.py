@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Final
 
+from waypost._deploy.messages import label_in
 from waypost._deploy.planning.context import Clock
 from waypost._deploy.planning.fleet import Fleet
 from waypost._deploy.planning.plan import Plan, listed
@@ -217,12 +218,17 @@ def check_skipped_jobs(fleet: Fleet, plan: Plan) -> None:
         if not step.runs_once or step.batches:
             continue
 
-        for machine in step.versions:
-            if names := fleet.surveys[machine].local[step.name].missed_values:
+        recorded = plan.record.programs.get(step.name)
+        latest = {label_in(version): version for version in (recorded.history if recorded else ())}
+        for machine, version in step.versions.items():
+            names = fleet.surveys[machine].local[step.name].missed_values
+            # A version's name has a hash of its values, so an equal name proves that none is new.
+            if names and latest.get(label_in(version)) != version:
+                verb = "has" if step.old[machine].job_key == step.job_key else "may have"
                 raise Rejected(
-                    f"{machine}: {step.name} has a new value for {listed(names)}, but would not "
-                    "run, because the variable in its version is unchanged. Change that too in "
-                    f"{fleet.env_file}, or run the job again with --restart {step.name}."
+                    f"{machine}: {step.name} {verb} a new value for {listed(names)}, but would not "
+                    "run, because it has already succeeded for its version. Change the variable "
+                    f"of its version in {fleet.env_file}, or add --restart {step.name}."
                 )
 
 
