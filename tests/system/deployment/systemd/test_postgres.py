@@ -159,7 +159,7 @@ def test_restore_across_a_migration_and_private_shared_memory(tmp_path: Path) ->
     recipe = guide.section("Dump a database every night").replace('["m2"]', '["m1"]')
     [database] = re.findall(r"(?s)```toml\n(.*?)```", PAGE.section("Run PostgreSQL from the file"))
     [job] = re.findall(r"(?s)```toml\n(.*?)```", recipe)
-    *_, restore, migrate = re.findall(r"(?m)^waypost .*", re.sub(r" --ssh \S+", "", recipe))
+    *_, save, restore, migrate = re.findall(r"(?m)^waypost .*", re.sub(r" --ssh \S+", "", recipe))
     script = PAGE.files["start-postgres"]
     files = {
         "services.toml": f'source = "shop"\n{database}{job}{MIGRATION}',
@@ -176,7 +176,7 @@ def test_restore_across_a_migration_and_private_shared_memory(tmp_path: Path) ->
         m1.run(f"waypost serve --install --host {m1.address}")
         for name, text in files.items():
             m1.write(f"/srv/project/{name}", text)
-        here = "cd /srv/project;"
+        here = "HOME=/srv; cd /srv/project;"
 
         def query(statements: str) -> list[str]:
             m1.write("/srv/query.sql", statements)
@@ -192,18 +192,22 @@ def test_restore_across_a_migration_and_private_shared_memory(tmp_path: Path) ->
         counts = "SELECT count(*) FROM reports.titles; SELECT count(*) FROM comments;"
 
         for damage in "head -c 0", "head -c -2000":
-            m1.run(f"{here} {damage} /srv/whole > shop.dump")
+            m1.run(f"{here} {damage} /srv/whole > ~/shop.dump")
             assert m1.attempt(f"{here} {restore}").code == 1
             assert query(counts) == ["10000", "1"]
 
         # The restore also fails halfway if the database lacks a user that the dump names.
         query("CREATE USER gone; GRANT SELECT ON pages TO gone; DELETE FROM comments;")
-        m1.run("waypost exec dump -- sh -c 'pg_dump -Fc \"$DB\"' > /srv/project/shop.dump")
+        m1.run("waypost exec dump -- sh -c 'pg_dump -Fc \"$DB\"' > /srv/shop.dump")
         query("DROP OWNED BY gone; DROP USER gone; INSERT INTO comments VALUES (0);")
         assert "gone" in m1.attempt(f"{here} {restore}").err
         assert query(counts) == ["10000", "1"]
 
-        m1.run(f"{here} cp /srv/whole shop.dump; {restore}")
+        m1.run(f"{here} {save}")
+        assert "comments" in m1.run(f"{here} {programs}/pg_restore --list ~/before-restore.dump")
+        m1.run(f"{here} cp /srv/whole ~/shop.dump; {restore}")
+        owner = "SELECT nspowner::regrole FROM pg_namespace WHERE nspname = 'public';"
+        assert query(owner) == ["pg_database_owner"]
         assert query("SELECT count(*) FROM pages; SELECT to_regclass('comments');") == ["9999"]
         m1.run(f"{here} {migrate}")
         assert query(f"{counts} SELECT lo_get(7);") == ["9999", "0", r"\x78"]
