@@ -12,7 +12,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from waypost._application.environments import in_environment
 from waypost._application.files import configuration_in
 from waypost._application.programs import variables_in
 from waypost._application.saved_variables import read_saved
@@ -30,7 +29,7 @@ from waypost._deploy.systemctl import states_of, systemctl
 from waypost._os.files import create_directory
 from waypost._os.terminal import warn
 from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.applications import Confirmation, environment_of
+from waypost._protocol.native.applications import Confirmation
 from waypost.errors import Invalid
 
 
@@ -134,8 +133,7 @@ class AcceptedPrograms:
         changed = list[str]()
         with suppress(FileNotFoundError, Invalid):  # An earlier build may have had another syntax.
             earlier = read_saved(self._state.saved_file(name, accepted.version, "env"), {})
-            configuration = configuration_in(file, file.read_text("utf-8"))
-            saved = in_environment(configuration, environment_of(self._source)).programs.values()
+            saved = configuration_in(file, file.read_text("utf-8")).programs.values()
             used = variables_in([each.table.env for each in saved if each.identity("")[0] == name])
             for variable, text in texts.items():
                 if variables_in(text) <= used:  # The job has never had a value for another.
