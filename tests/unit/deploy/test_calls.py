@@ -7,6 +7,7 @@ import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import database, service
+from tests.unit.deploy.team import Team
 from waypost._deploy.planning.call_checks import WATCH_S
 from waypost._protocol.native.diagnostics import RecentCalls, VersionCalls
 
@@ -305,6 +306,24 @@ def test_service_with_its_own_version_that_failed_before_is_only_named(fleet: Fl
     assert fleet.deploy("r2")
 
     assert any(line.startswith("Warning: web 1 already failed before") for line in fleet.output)
+
+
+def test_retry_of_the_release_that_broke_a_service_fails_again(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    team = Team(fleet, monkeypatch)
+    text = service("api") + service("web", calls=["api"], version="1")
+    team.ship("a", text)
+    caller = Caller(fleet, "web")
+    caller.run()
+    caller.fails = lambda _: True
+    team.write("b", text)
+    assert not team.deploy()
+
+    assert not team.deploy()
+
+    team.write("c", text)
+    assert team.deploy(), fleet.output
 
 
 def test_repetition_of_now_fails_until_the_calls_work(fleet: Fleet) -> None:

@@ -94,7 +94,8 @@ class CallChecks:
         self._watches = dict[tuple[str, str], _Watch]()
         """The latest result for each program and version."""
         self._services = [step for step in context.plan.steps if step.kind == "service"]
-        self._failed_before = set(self._failing_pinned_versions())
+        # In a retry, this very release may be the cause of the earlier failures.
+        self._failed_before = set(() if context.is_retry else self._failing_pinned_versions())
 
     def before_stop(self, step: Step) -> RecentCalls | None:
         """Return the calls of a service whose old replicas will not run beside the new ones."""

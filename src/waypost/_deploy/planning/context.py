@@ -33,6 +33,8 @@ class DeployContext(NamedTuple):
     """The value of ``--ssh``, for the commands that a message suggests."""
     skips_canaries: bool
     """Whether the user has given ``--now``."""
+    is_retry: bool
+    """Whether the same release has already been accepted by a deploy that then failed."""
 
     def logs_command(self, name: str) -> str:
         """Return the command that shows a program's log where this deploy was started."""

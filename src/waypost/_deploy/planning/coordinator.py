@@ -118,6 +118,7 @@ class Deploy:
             timeout_s=options.timeout_s,
             ssh_targets=options.ssh_targets,
             skips_canaries=options.skips_canaries,
+            is_retry=options.shipping is not None and options.shipping.is_retry,
         )
         self._releaser = Releaser(self._context)
         if not (_is_rollback(plan, options) or options.skips_canaries):

@@ -59,6 +59,8 @@ class Shipping(NamedTuple):
     variables: str
     is_rollback: bool
     """Whether the user has asked for ``--rollback``, which no later rollback should undo."""
+    is_retry: bool
+    """Whether the release is the current one, and its deploy failed after it had been accepted."""
 
 
 def newest_record(fleet: Fleet, stored: ApplicationRecord) -> ApplicationRecord:

@@ -148,7 +148,8 @@ class Shipment:
             self._use_variables(self._project.text)
             self._ship(self._select_files())
 
-        shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback)
+        is_retry = self._folder == self._record.current != self._last_success
+        shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback, is_retry)
         options = self._options._replace(shipping=shipping)
         deploy = Deploy(list(self._machines.values()), self._folder, self._reporter, options)
 
