@@ -40,6 +40,7 @@ from waypost._deploy.messages import (
 from waypost._deploy.on_machine import env_files, neighbors
 from waypost._deploy.on_machine.digests import digest_of, earlier_digests_of, scripts_of
 from waypost._deploy.on_machine.search_paths import python_folder_of, search_path_of
+from waypost._deploy.on_machine.tool_settings import tool_variables
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.state import STATE_NAME
 from waypost._deploy.systemctl import states_of
@@ -206,7 +207,7 @@ def variables_of(
     if program.table.data:
         variables["STATE_DIRECTORY"] = str(units.data_folder(account))
         variables["HOME"] = variables["STATE_DIRECTORY"]
-    return variables | {"PYTHONUNBUFFERED": "1"}
+    return variables | tool_variables("program", folder, cache)
 
 
 def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -> LocalSpec:

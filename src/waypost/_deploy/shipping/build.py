@@ -32,6 +32,7 @@ from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine import neighbors
 from waypost._deploy.on_machine.search_paths import python_folder_of, search_path_of
+from waypost._deploy.on_machine.tool_settings import tool_variables
 from waypost._deploy.systemctl import UnitState, states_of, systemctl
 from waypost.errors import Rejected
 
@@ -71,6 +72,15 @@ _SETTINGS: Final = (
     "OOMScoreAdjust=500",
     "OOMPolicy=continue",
 )
+# Installers compile only libraries, and a program cannot save the bytecode of its own modules.
+# A file that does not compile may be a template, so it fails no build.
+_COMPILE: Final = r"""
+for python in .venv/bin/python */.venv/bin/python; do
+    [ -x "$python" ] || continue
+    "./$python" -I -m compileall -qq -x '/(\.[^/]+|node_modules)/' "./${python%.venv/*}" </dev/null
+done >/dev/null 2>&1
+exit 0
+"""
 _WATCHER: Final = (
     'read -r line; rm -rf -- "$1"; systemctl stop -- "$2"; systemctl reset-failed "$2"'
 )
@@ -144,8 +154,9 @@ class Build:
         self._result: BuildState | None = None
         self._cleanup = ExitStack()
 
+        has_python = any(self._folder.rglob("*.py"))
         try:
-            self._pipe = self._start(_script(command, variables))
+            self._pipe = self._start(_script(command, variables, has_python=has_python))
         except BaseException:
             self._cleanup.close()
             raise
@@ -223,6 +234,7 @@ class Build:
     def _start_command(self, streams: Path) -> list[str]:
         builder = units.builder_of(self._source)
         cache = _cache_of(self._root, self._source)
+        tools = tool_variables("build", self._folder, cache)
         settings = (
             *_SETTINGS,
             f"User={builder}",
@@ -234,12 +246,7 @@ class Build:
             f"StandardOutput=file:{streams}/output",
             f"Environment=HOME={cache}",
             f"Environment=PATH={self._search_path}",
-            "Environment=PYTHONUNBUFFERED=1",
-            # By default, uv warns that it cannot link to its cache, and downloads a missing Python
-            # to the home folder, which no program can read.
-            "Environment=UV_LINK_MODE=copy",
-            f"Environment=UV_PYTHON_INSTALL_DIR={self._folder}/.uv-python",
-            f"Environment=UV_PYTHON_CACHE_DIR={cache}/uv-python",
+            *(f"Environment={name}={value}" for name, value in tools.items()),
         )
         return [
             "systemd-run",
@@ -475,10 +482,11 @@ def _protected_files(folder: Path, source: str) -> dict[str, tuple[str, bytes | 
     return found
 
 
-def _script(command: str, variables: Mapping[str, str]) -> bytes:
+def _script(command: str, variables: Mapping[str, str], *, has_python: bool) -> bytes:
     """Return the input of the unit's shell. ``export`` is built in, so no process has arguments."""
     lines = [f"export {shlex.quote(f'{name}={value}')}" for name, value in variables.items()]
-    lines.append(f"exec /bin/sh -ec -- {shlex.quote(command.replace('$$', '$'))} </dev/null\n")
+    shell = f"/bin/sh -ec -- {shlex.quote(command.replace('$$', '$'))} </dev/null"
+    lines.append(f"{shell} || exit\n{_COMPILE}" if has_python else f"exec {shell}\n")
     return os.fsencode("\n".join(lines))
 
 

@@ -229,7 +229,12 @@ def test_uv_copies_from_its_cache_without_a_warning(machine: Machine, release: R
     """
     release.write("pyproject.toml", project)
 
+    release.write("shop/views.py", "")
+    release.write("shop/template.py", "{% if %}")
+
     lines = release.build("uv lock --offline -q && uv sync --frozen")
+    assert list(release.disk.glob("shop/__pycache__/views.*.pyc"))
+    assert list(release.disk.glob(".venv/**/greeting*.pyc"))
     assert lines[-1] == "done: ", lines
     assert "link" not in "".join(lines)
     assert release.as_program(".venv/bin/python -m greeting") == "hello"
