@@ -152,6 +152,17 @@ def user_id_of(name: str) -> int | None:
         return None
 
 
+def home_of(name: str) -> str:
+    """Return a user's home folder in /etc/passwd, or "" if the user does not exist."""
+    if sys.platform == "win32":
+        raise NotImplementedError
+
+    try:
+        return pwd.getpwnam(name).pw_dir
+    except KeyError:
+        return ""
+
+
 def owner_of(path: Path) -> str:
     """Return the user that owns a file, or "" if the file or the user does not exist."""
     if sys.platform == "win32":

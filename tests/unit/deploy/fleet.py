@@ -466,6 +466,7 @@ class Fleet:
                 "comment_of": self._comment_of,
                 "owner_of": self._owner_of,
                 "user_id_of": self._user_id_of,
+                "home_of": lambda name: self.current.users.get(name, ("", ""))[1],
                 "ensure_user": self._ensure_user,
                 "journal_lines": self._journal_lines,
                 "logged_ending": lambda *_: "was killed by signal 11",

@@ -220,10 +220,11 @@ class Installation:
         self.state.manifests.prune(list(unique_folders))
 
     def _create_users(self) -> None:
-        for name in self._release.programs:
+        for name, program in self._release.programs.items():
             account = self._files.account(name)
+            home = units.data_folder if program.table.data else units.cache_folder
             comment = survey.user_comment(self._source, name)
-            host.ensure_user(account, comment, str(units.cache_folder(account)))
+            host.ensure_user(account, comment, str(home(account)))
 
     def _create_volumes(self) -> None:
         self._volumes.create()

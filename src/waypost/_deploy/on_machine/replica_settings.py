@@ -4,9 +4,11 @@ A replica's unit runs ``waypost run`` with saved copies of the application's fil
 program's variables, so that a later edit in the release folder has no effect.
 """
 
+import re
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
+from typing import Final
 
 from waypost._application import program_checks
 from waypost._application.files import DEFAULT_FILE
@@ -18,11 +20,14 @@ from waypost._deploy import units
 from waypost._deploy.messages import AcceptedVersion
 from waypost._deploy.on_machine import env_files, neighbors, reread_values
 from waypost._deploy.on_machine.survey import ReleaseFolder, variables_of
-from waypost._deploy.on_machine.unit_files import UnitFiles
+from waypost._deploy.on_machine.unit_files import UnitFiles, marked_units
 from waypost._deploy.on_machine.volumes import Volumes
 from waypost._deploy.state import MachineState
 from waypost._deploy.units import Mark, UnitSpec
 from waypost._protocol.native.applications import instance_id_of
+
+# What Waypost itself keeps in a program's cache.
+_OWN_CACHE: Final = re.compile(r"waypost|(members-.*|superseded|original)\.json")
 
 
 class ReplicaSettings:
@@ -96,6 +101,7 @@ class ReplicaSettings:
         volume_user = self._volumes.user_of(name)
         account = self._files.account(name)
         variables = variables_of(folder, self._release.python_folder, account, program, volume_user)
+        variables |= self._java_home(name, variables)
         fixed_ports = list(program_checks.fixed_ports(program))
         ports = [port for _, port in fixed_ports]
         loopback_ports = [port for key, port in fixed_ports if key.startswith("upstreams.")]
@@ -157,6 +163,28 @@ class ReplicaSettings:
             volume_user=volume_user,
             writable_paths=self._volumes.mounts_of(name, unit, folder),
         )
+
+    def _java_home(self, name: str, variables: dict[str, str]) -> dict[str, str]:
+        """Return the variable that makes ``$HOME`` Java's home, if /etc/passwd names another.
+
+        That entry cannot change while the user has a process, and a volume's programs share it.
+        """
+        listed = host.home_of(variables["USER"])
+        own_env = self._release.programs[name].table.env or {}
+        if listed in {"", variables["HOME"]} or "-Duser.home=" in str(own_env):
+            return {}
+
+        option = f"-Duser.home={variables['HOME']}"
+        if listed == variables["CACHE_DIRECTORY"]:  # Java may have kept files there so far.
+            texts = [text for _, _, text in marked_units(self._files.directory)]
+            texts += [file.read_text("utf-8") for file in self._state.directory.glob("*.unit")]
+            has_moved = any(f"={option}\n" in text for text in texts)
+            entries = (self._root / listed.lstrip("/")).glob("*")
+            if not has_moved and not all(_OWN_CACHE.fullmatch(entry.name) for entry in entries):
+                return {}
+
+        is_taken = "JAVA_TOOL_OPTIONS" in own_env
+        return {"JDK_JAVA_OPTIONS" if is_taken else "JAVA_TOOL_OPTIONS": option}
 
     def _saved_files(self, name: str, described: AcceptedVersion) -> dict[str, str]:
         """Return the copy that a version sees in place of each file of its release."""

@@ -101,7 +101,8 @@ def ensure_builder(source: str) -> None:
     Raises:
         Rejected: An account of that name serves another purpose.
     """
-    host.ensure_user(units.builder_of(source), f"Waypost builds of {source}", "/nonexistent")
+    builder = units.builder_of(source)
+    host.ensure_user(builder, f"Waypost builds of {source}", str(units.cache_folder(builder)))
 
 
 def end_leftover(root: Path, source: str) -> None:
@@ -196,6 +197,9 @@ class Build:
 
         unit = _unit_of(self._source)
         user = pwd.getpwnam(units.builder_of(self._source))
+        home = str(units.cache_folder(user.pw_name))
+        if user.pw_dir != home:  # Java and ssh ignore $HOME.
+            host.run("usermod", "--home", home, "--", user.pw_name)
         _hand_over(_entries(self._folder), user.pw_uid, user.pw_gid)
 
         # The firewall's rules apply only to the users that have a claim.
