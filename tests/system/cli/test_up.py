@@ -100,6 +100,19 @@ def test_only_the_named_dependency_may_be_called(up: Up, cli: Cli) -> None:
     assert httpx.get(f"http://{instance['host']}:{instance['port']}").status_code == 403
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="The command is a shell script.")
+def test_path_begins_with_the_projects_environment(up: Up, cli: Cli) -> None:
+    (commands := cli.directory / ".venv/bin").mkdir(parents=True)
+    (commands / "greet").write_text("#!/bin/sh\necho hello from the project\n")
+    (commands / "greet").chmod(0o755)
+
+    result = up('[jobs.greet]\ncommand = "greet"', "--", "greet").wait()
+
+    assert result.code == 0, result
+    assert "hello from the project" in result.err
+    assert "hello from the project" in result.out
+
+
 def test_no_key_is_left_in_the_users_cache(up: Up, cli: Cli) -> None:
     process = up(WEB_AND_ORDERS)
     server = process.wait_for_event("ready")["WAYPOST"]

@@ -132,6 +132,10 @@ def up(
     for name in _IGNORED_VARIABLES:
         os.environ.pop(name, None)
 
+    commands = file.absolute().parent / ".venv" / ("Scripts" if sys.platform == "win32" else "bin")
+    if commands.is_dir():  # As in a deploy.
+        os.environ["PATH"] = os.pathsep.join([str(commands), *os.get_exec_path()])
+
     configuration = read_configuration(file, "", os.environ, "up")
     selection = plan.select(file, configuration, names, without)
 
