@@ -742,6 +742,19 @@ async def test_version_that_failed_without_a_canary_gets_one_next_time(shop: _Sh
     assert (await shop.judge("2", "new")).state == "canary"
 
 
+async def test_first_version_can_be_canceled(shop: _Shop, client: waypost.Registry) -> None:
+    registry = await shop.begin(FIRST)
+    await shop.run("first", "1")
+    await shop.server.registry.deregister("eu/api", "first")
+    catalog = shop.server.registry.node.catalog
+    assert catalog.rule_of("eu/api").accepted == ("1",)
+
+    await registry.cancel("eu.api", "1")
+
+    assert catalog.rule_of("eu/api").accepted == ()
+    assert not (await client.splits()).splits
+
+
 @pytest.mark.usefixtures("canary")
 async def test_cancellation_is_not_the_reason_for_a_later_acceptance(shop: _Shop) -> None:
     await shop.server.registry.deregister("eu/api", "new")

@@ -234,7 +234,8 @@ def validate_rule(rule: RoutingRule) -> RoutingRule:
             field="shares",
         ) from None
 
-    if rule.rollout is None or rule.shares:  # Only a rule with a rollout may have no shares.
+    # A new rule without a rollout is a user's split. A stored one may hold only verdicts.
+    if rule.shares or not (rule.rollout or rule.revision):
         _validate_shares(rule.shares)
     rollout = rule.rollout
     if rollout is not None:
