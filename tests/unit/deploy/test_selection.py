@@ -179,6 +179,10 @@ def test_submodule_is_sent_if_it_is_checked_out(
         assert names(chosen(project)) == {".gitmodules", "lib/.gitignore"}
         assert chosen(project).commit == head
 
+    git(project / "lib", "commit", "-qm", "Later", "--allow-empty")
+    assert chosen(project).commit == f"{head} with changes"
+    assert "Submodules that are not at the recorded commit: lib" in chosen(project).lines()
+
     git(project, "submodule", "deinit", "-f", "lib")
     with pytest.raises(Invalid, match=r"submodule lib is not checked out.* --init"):
         chosen(project)
@@ -216,6 +220,46 @@ def test_sparse_checkout_is_refused_only_if_it_lacks_part_of_the_project(project
     git(project.parent, "sparse-checkout", "set", "--cone", "shop/a")
     with pytest.raises(Invalid, match="b/file is not checked out"):
         chosen(project)
+
+
+def test_lfs_pointer_is_refused(project: Path) -> None:
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{'ab' * 32}\nsize 9\n"
+    write(project.parent, ".gitattributes", text="*.png filter=lfs -text\n")
+    write(project, "static/logo.png", "sample.txt", text=pointer)
+    commit(project.parent)
+    with pytest.raises(Invalid, match=r"static/logo.png is only a Git LFS pointer.*git lfs pull"):
+        chosen(project)
+
+    write(project, "static/logo.png", text="the image")
+    assert names(chosen(project)) == {"static/logo.png", "sample.txt"}
+
+
+@pytest.mark.parametrize("flag", ["--skip-worktree", "--assume-unchanged"])
+def test_hidden_edit_is_a_change(project: Path, flag: str) -> None:
+    write(project, ".gitattributes", text="app.py text eol=crlf\n")
+    write(project, "app.py", text="x\r\n")
+    (project / "link").symlink_to("app.py")
+    head = commit(project.parent)
+    git(project, "update-index", flag, "app.py", "link")
+    assert chosen(project).commit == head
+
+    write(project, "app.py", text="DEBUG = True\r\n")
+    assert chosen(project).commit == f"{head} with changes"
+
+    write(project, "app.py", text="x\r\n")
+    (project / "link").unlink()
+    (project / "link").symlink_to(MAIN)
+    assert chosen(project).commit == f"{head} with changes"
+
+
+def test_checkout_of_another_user_shows_the_message_of_git(
+    project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit(project)
+    monkeypatch.setenv("GIT_TEST_ASSUME_DIFFERENT_OWNER", "1")
+    for read in origin_of, chosen:
+        with pytest.raises(Invalid, match=r"git fails: .*safe\.directory"):
+            read(project)
 
 
 def test_surrounding_repository_lends_no_commit_and_no_origin(project: Path) -> None:

@@ -3,6 +3,7 @@
 import os
 import re
 import subprocess
+from itertools import batched
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -20,15 +21,20 @@ _LOCATING_VARIABLES: Final = (
 )
 """Git sets some of these for a hook, where they would describe a submodule as its parent."""
 _SUBMODULE_MODE: Final = b"160000"
+_LINK_MODE: Final = b"120000"
+_PATHS_PER_CALL: Final = 200  # A command line has a limited length.
 
 
 class Listing(NamedTuple):
     """The paths that Git knows below a folder, relative to it. Some may have been deleted."""
 
     tracked: list[bytes]
-    submodules: list[bytes]
+    submodules: dict[bytes, bytes]
+    """The recorded commit of each submodule."""
     untracked: list[bytes]
     """The paths that are not ignored. That of a nested repository ends with "/"."""
+    has_hidden_edit: bool
+    """Whether a file has changed that ``git status`` was told not to look at."""
 
 
 def is_in_repository(folder: Path) -> bool:
@@ -43,24 +49,64 @@ def is_in_repository(folder: Path) -> bool:
 def listing_of(folder: Path) -> Listing:
     """List a folder. Raise ``Invalid`` if Git fails, or if the checkout is not whole."""
     tracked = list[bytes]()
-    submodules = list[bytes]()
-    for line in _run(folder, "ls-files", "-z", "--stage", "-t").stdout.split(b"\0")[:-1]:
+    submodules = dict[bytes, bytes]()
+    hidden = dict[bytes, tuple[bytes, bytes]]()
+    for line in _run(folder, "ls-files", "-z", "--stage", "-v").stdout.split(b"\0")[:-1]:
         # A line has the form "TAG MODE OBJECT STAGE\tPATH".
         fields, _, path = line.partition(b"\t")
-        if not fields.endswith(b" 0"):
+        tag, mode, stored, stage = fields.split()
+        if stage != b"0":
             raise Invalid(
                 f"{shown_path(folder / os.fsdecode(path))} has a merge conflict. Resolve it, and "
                 "run 'git add'."
             )
-        if fields.startswith(b"S") and not os.path.lexists(folder / os.fsdecode(path)):
+        if tag in b"Ss" and not os.path.lexists(folder / os.fsdecode(path)):
             raise Invalid(
                 f"{shown_path(folder / os.fsdecode(path))} is not checked out, so the release "
                 "would lack it. Run 'git sparse-checkout disable', or deploy from a full clone."
             )
-        (submodules if fields[2:8] == _SUBMODULE_MODE else tracked).append(path)
+
+        if mode == _SUBMODULE_MODE:
+            submodules[path] = stored
+        else:
+            tracked.append(path)
+            if tag != b"H":  # It is marked with --skip-worktree or --assume-unchanged.
+                hidden[path] = mode, stored
 
     untracked = _run(folder, "ls-files", "-z", "--others", "--exclude-standard").stdout
-    return Listing(tracked, submodules, untracked.split(b"\0")[:-1])
+    return Listing(tracked, submodules, untracked.split(b"\0")[:-1], _differs(folder, hidden))
+
+
+def _differs(folder: Path, entries: dict[bytes, tuple[bytes, bytes]]) -> bool:
+    """Return whether some path differs from its mode and object in the index."""
+    files = dict[str, bytes]()
+    for name, (mode, stored) in entries.items():
+        path = folder / os.fsdecode(name)
+        if mode == _LINK_MODE and path.is_symlink():
+            target = _run(folder, "cat-file", "blob", stored.decode()).stdout
+            if path.readlink() != Path(os.fsdecode(target)):
+                return True
+        elif path.is_symlink() or not path.is_file():
+            return True
+        else:
+            files[os.fsdecode(name)] = stored
+
+    # Git does the hashing, because it may convert line endings or apply a filter.
+    return any(
+        _run(folder, "hash-object", "--", *names).stdout.split() != [files[name] for name in names]
+        for names in batched(files, _PATHS_PER_CALL, strict=False)
+    )
+
+
+def is_kept_in_lfs(file: Path) -> bool:
+    answer = _run(file.parent, "check-attr", "-z", "filter", "--", file.name).stdout
+    return answer.endswith(b"\0lfs\0")
+
+
+def is_at(folder: Path, commit: bytes) -> bool:
+    """Return whether a repository has checked out the commit with this full name."""
+    done = _run(folder, "rev-parse", "--quiet", "--verify", "HEAD", may_say_no=True)
+    return done.stdout.strip() == commit
 
 
 def commit_of(folder: Path) -> str:

@@ -32,6 +32,7 @@ _DATA_FOLDER: Final = b".waypost"
 """``waypost up`` keeps the laptop's databases there."""
 _BYTECODE_FOLDER: Final = b"__pycache__"
 """Python rewrites it on the laptop, which would make a new release of the same code."""
+_LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/v1"
 _CHUNK_BYTES: Final = 1 << 20
 _LINKS_FOLLOWED_MAX: Final = 40
 """The number of links that Linux follows in one path."""
@@ -165,6 +166,9 @@ class _Selector:
         """The path of a folder ends with "/"."""
         self._untracked = list[bytes]()
         """The files that are sent only because Git does not ignore them."""
+        self._pointers = set[bytes]()  # The files that begin like a pointer of Git LFS.
+        self._moved_submodules = list[bytes]()
+        self._has_hidden_edit = False
         self._is_real_folder = {b"": True}
         self._left_out_folders = dict[bytes, tuple[bytes, _Reason] | None]()
         self._notes = list[str]()
@@ -193,7 +197,8 @@ class _Selector:
         listed = (b"%s\0%s\0%s" % (file.path, file.kind.encode(), file.digest) for file in files)
         digest = hashlib.sha256(b"".join(listed)).hexdigest()
         commit = git.commit_of(self._folder) if is_tracked else ""
-        if commit and (self._untracked or git.has_changes(self._folder)):
+        is_changed = self._untracked or self._moved_submodules or self._has_hidden_edit
+        if commit and (is_changed or git.has_changes(self._folder)):
             commit += " with changes"
         return Selection(self._folder, files, digest, commit, self._all_notes())
 
@@ -217,13 +222,19 @@ class _Selector:
 
     def _add_listing(self, prefix: bytes, listing: git.Listing) -> None:
         """Add the files of a repository. ``prefix`` is empty or ends with "/"."""
+        self._has_hidden_edit |= listing.has_hidden_edit
         for name in listing.tracked:
             path = prefix + name
             if status := self._status(path):
                 self._add(path, status)
+            if path in self._pointers and git.is_kept_in_lfs(self._folder / os.fsdecode(path)):
+                raise Invalid(
+                    f"{shown_path(path)} is only a Git LFS pointer, so the release would lack its "
+                    "contents. Run 'git lfs install' and 'git lfs pull' in its repository."
+                )
 
-        for name in listing.submodules:
-            self._add_submodule(prefix + name)
+        for name, commit in listing.submodules.items():
+            self._add_submodule(prefix + name, commit)
 
         for name in listing.untracked:
             path = prefix + name.removesuffix(b"/")
@@ -245,7 +256,7 @@ class _Selector:
         elif self._add(path, status):
             self._untracked.append(path)
 
-    def _add_submodule(self, path: bytes) -> None:
+    def _add_submodule(self, path: bytes, commit: bytes) -> None:
         status = self._status(path)
         if status is None or not stat.S_ISDIR(status.st_mode):
             if status is not None:
@@ -257,6 +268,8 @@ class _Selector:
                 f"The submodule {shown_path(path)} is not checked out, so the release would lack "
                 "it. Run 'git submodule update --init --recursive'."
             )
+        if not git.is_at(self._folder / os.fsdecode(path), commit):
+            self._moved_submodules.append(path)
         self._add_repository(path)
 
     def _add_repository(self, path: bytes) -> None:
@@ -406,6 +419,8 @@ class _Selector:
             digest = hashlib.sha256()
             size = 0
             while chunk := os.read(descriptor, min(expected_size + 1, _CHUNK_BYTES)):
+                if not size and chunk.startswith(_LFS_POINTER):
+                    self._pointers.add(path)
                 digest.update(chunk)
                 size += len(chunk)
                 self._count_read(len(chunk))
@@ -454,6 +469,8 @@ class _Selector:
 
     def _all_notes(self) -> tuple[str, ...]:
         notes = list(self._notes)
+        if moved := self._moved_submodules:
+            notes.append(f"Submodules that are not at the recorded commit: {_names_text(moved)}")
         if self._untracked:
             notes.append(f"Sent although untracked: {_names_text(self._untracked)}")
 
