@@ -445,7 +445,8 @@ class ProtectedServer(ProgramServer):
         checks = settings.get("checks")
         setup = _Setup(program_address, checks)
         if setup != self._setup:
-            self._relay_checks(checks, service, route)
+            # A probe names the service as its callers do, without the default namespace.
+            self._relay_checks(checks, settings.name, route)
 
         program = Program(
             route=route,

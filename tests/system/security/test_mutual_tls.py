@@ -405,6 +405,24 @@ def test_check_reaches_the_program_but_opens_no_path(mesh: Mesh) -> None:
     assert "responded with 500" in poll_until(lambda: check("critical"), "the check fails")
 
 
+def test_check_in_a_namespace_sends_the_name_that_callers_use(mesh: Mesh) -> None:
+    code = f"""
+import http.server
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        if self.path == '/health':
+            print('Host', self.headers['Host'], flush=True)
+        self.send_error(404)
+http.server.HTTPServer(('127.0.0.1', {free_port()}), Handler).serve_forever()"""
+    mesh.allow("staged", "--register", "staging/shop")
+    run = "run", "shop", "--mtls", "--check", "http=/health", "--check-interval", "1s"
+    process = mesh.start("staged", *run, "--", PROGRAM[0], "-c", code, WAYPOST_NAMESPACE="staging")
+
+    process.expect(lambda: "\n" in process.out, "it is probed")
+
+    assert process.out.splitlines()[0] == "Host shop"
+
+
 def test_slow_stop_logs_no_failing_check(own_mesh: Mesh) -> None:
     ignored_signal = "--stop-signal", "WINCH"
     served = own_mesh.serve("slow", "--check", "http=/", "--check-interval", "1s", *ignored_signal)
