@@ -13,6 +13,7 @@ from waypost._application.programs import FileProgram
 from waypost._application.variables import Environment
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import VARIABLES
+from waypost._os.executables import fault_of
 
 _PROBE_S: Final = 0.2
 """The timeout for a connection on loopback. Windows would take 2 s to refuse one."""
@@ -66,7 +67,7 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
         command's first word expands to nothing, or must be searched in a PATH that the table sets.
 
     Raises:
-        Invalid: The file does not exist, or a variable of the command is not set.
+        Invalid: The file is missing or cannot run, or a variable of the command is not set.
     """
     known = {**dict.fromkeys(_SET_AT_START, ""), **environment, "PWD": str(program.directory)}
     if program.table.data:
@@ -87,7 +88,11 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
     else:
         return None
 
-    path = shutil.which(name, path=environment.get("PATH", os.defpath))
+    search_path = environment.get("PATH", os.defpath)
+    if fault := fault_of(name, search_path):
+        raise program.invalid("command", fault)
+
+    path = shutil.which(name, path=search_path)
     if path is None:
         raise program.invalid("command", f"Cannot find the program {name!r}. {fix}")
     return Path(path)

@@ -10,11 +10,13 @@ import contextlib
 import os
 import signal
 import socket
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Mapping
+from pathlib import Path
 from typing import Final, Protocol
 
 from waypost._lifecycle.sockets import descendants, listeners_of
 from waypost._os import signals
+from waypost._os.executables import fault_of
 from waypost._os.systemd import notify_systemd
 from waypost._os.terminal import warn
 from waypost._supervisor.supervisor import adopt_orphans, kill_children
@@ -302,15 +304,19 @@ async def follow_unregistered(
     return program
 
 
-def report_failed_start(program: str, error: OSError) -> int:
+def report_failed_start(
+    program: str, error: OSError, env: Mapping[str, str], directory: Path | None = None
+) -> int:
     """Print why a program cannot be run, and return the exit code that a shell would use."""
-    if isinstance(error, FileNotFoundError):
+    is_missing = isinstance(error, FileNotFoundError)
+    if fault := fault_of(program, env.get("PATH"), directory):
+        warn(fault)
+    elif is_missing:
         warn(f"Cannot run {program!r} (command not found). Check the name and $PATH.")
-        return NOT_FOUND
-
-    reason = error.strerror or str(error)
-    warn(f"Cannot run {program!r} ({reason.lower()}).")
-    return NOT_EXECUTABLE
+    else:
+        reason = error.strerror or str(error)
+        warn(f"Cannot run {program!r} ({reason.lower()}).")
+    return NOT_FOUND if is_missing else NOT_EXECUTABLE
 
 
 def shell_exit_code(status: int) -> int:

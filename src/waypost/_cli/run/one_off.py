@@ -15,6 +15,7 @@ from waypost._deploy.connection import Connection
 from waypost._deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
 from waypost._deploy.operate.one_off_process import OneOffProcess
 from waypost._lifecycle.sockets import loopback_users
+from waypost._os.executables import fault_of
 from waypost._proxy.outbound.upstreams import Upstream
 from waypost._supervisor.child import NOT_EXECUTABLE, NOT_FOUND
 from waypost.errors import Rejected, WaypostError
@@ -72,9 +73,11 @@ def _run(channel: Channel, caller: str, surroundings: Surroundings) -> int:
         process = OneOffProcess(channel, start, env, surroundings.directory)
     except OSError as error:
         name = start.command[0].decode(errors="replace")
-        text = f"waypost: Cannot run {name!r} ({error.strerror}). For a shell's syntax, use sh -c."
+        text = fault_of(name, env.get("PATH"), surroundings.directory) or (
+            f"Cannot run {name!r} ({error.strerror}). For a shell's syntax, use sh -c."
+        )
         ending = "\n" if start.window is None else "\r\n"
-        channel.send(Output(f"{text}{ending}".encode(), is_error=True))
+        channel.send(Output(f"waypost: {text}{ending}".encode(), is_error=True))
         return NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
 
     log_warnings()

@@ -134,7 +134,7 @@ def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(command[0], list(command), {**os.environ, **env})
     except OSError as error:
-        return report_failed_start(command[0], error)
+        return report_failed_start(command[0], error, env)
 
 
 # Starting the program as a child
@@ -200,7 +200,7 @@ def _start_registered(
             return outcome
 
         if isinstance(outcome, OSError):
-            outcome = report_failed_start(launch.command[0], outcome)
+            outcome = report_failed_start(launch.command[0], outcome, launch.env, launch.directory)
         exit_code = outcome if isinstance(outcome, int) else outcome.exit_code
         failure = FailedStart(settings.get("id"), exit_code)
         await send_failed_start(invocation.confirmation, invocation.options["server"], failure)
@@ -320,7 +320,7 @@ async def _follow_beside_proxy(proxy_ended: Future[None], follower: _Follower) -
 def _end_like_program(outcome: _Outcome, launch: Launch) -> int:
     """Return the exit code for this process, or die of the signal that killed the program."""
     if isinstance(outcome, OSError):
-        return report_failed_start(launch.command[0], outcome)
+        return report_failed_start(launch.command[0], outcome, launch.env, launch.directory)
     if isinstance(outcome, int):
         return outcome
 
