@@ -9,8 +9,8 @@ from typing import Final
 
 from waypost._application.local_programs import LocalProgram, on_this_machine, port_in_table
 from waypost._application.options import value_of
-from waypost._application.programs import FileProgram
-from waypost._application.variables import Environment
+from waypost._application.programs import FileProgram, unquoted_variables
+from waypost._application.variables import Environment, expanded
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import VARIABLES
 from waypost._os.executables import fault_of
@@ -96,6 +96,27 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
     if path is None:
         raise program.invalid("command", f"Cannot find the program {name!r}. {fix}")
     return Path(path)
+
+
+def ambiguous_word(program: LocalProgram, environment: Environment) -> str:
+    """Return an error's text if a shell would split a word of the command, or else "".
+
+    Such a program can start, so this must not stop a unit or a rollback.
+    """
+    if not isinstance(program.table.command, str):
+        return ""
+
+    # The values that are known only at the start, such as $PORT, have no spaces.
+    known = {**dict.fromkeys(program.variable_names, ""), **program.from_env_file, **environment}
+    known |= program.expanded_env(known)
+    for word in unquoted_variables(program.table.command):
+        if len(expanded(word, known).split()) > 1:
+            return program.invalid(
+                "command",
+                f"The value of {word} has spaces, but no shell splits it. For one argument, write "
+                f"\"{word}\" with the quotes. For several, write sh -c 'exec PROGRAM {word} ...'.",
+            ).message
+    return ""
 
 
 def fixed_ports(program: LocalProgram, *, is_local: bool = False) -> Iterator[tuple[str, int]]:

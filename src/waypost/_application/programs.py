@@ -414,6 +414,16 @@ def _split(command: str) -> tuple[str, ...]:
         raise Invalid(f"{error}. Correct the quotes, or write a list.", field="command") from None
 
 
+def unquoted_variables(command: str) -> Iterator[str]:
+    """Yield each word of a command line that is only a variable, without quotes."""
+    # Hide the spaces in quotes, escapes and defaults, which separate no words.
+    masked = _COMMAND_PART.sub(lambda part: "x" * len(part[0]), command)
+    words = {word.span() for word in re.finditer(r"\S+", masked)}
+    for part in _COMMAND_PART.finditer(command):
+        if part["name"] and part.span() in words:
+            yield part[0]
+
+
 # Volumes and temporary paths
 
 

@@ -186,6 +186,8 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     inheritance: Inheritance = Inheritance()
     is_folder_old: bool = False
     """Whether the release folder may be older than the last deploy of format 1."""
+    new_release_errors: tuple[str, ...] = ()
+    """The mistakes that are refused only in a new release."""
 
     # The remaining fields are empty unless the machine has an admin's access to the registry.
     version_key: str = ""

@@ -1,5 +1,6 @@
 """Tests for the mistakes in a command that are found before the program starts."""
 
+import json
 import os
 import subprocess
 import sys
@@ -52,3 +53,24 @@ def test_crlf_is_refused_only_where_it_breaks_the_start(tmp_path: Path) -> None:
     script.write_bytes(b"#!/usr/bin/true -w\r\n")
     subprocess.run([script], check=True)
     assert checked(tmp_path, 'command = "./start"').command == ("./start",)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_refused"),
+    [
+        ("true $OPTS -jar", True),
+        ("true ${OPTS}", True),
+        ("true $OWN", True),
+        ("true ${UNSET:-a b}", True),
+        ("true $ONE", False),
+        ('true "$OPTS"', False),
+        ("true --title=$OPTS $$OPTS", False),
+        (r"true a\ $OPTS", False),
+        ("sh -c 'exec true $OPTS -jar'", False),
+    ],
+)
+def test_unquoted_variable_with_spaces(tmp_path: Path, command: str, is_refused: bool) -> None:
+    (tmp_path / ".env").write_text('OPTS="-Xmx1g -Xss1m"\nONE=-Xmx1g\n')
+    program = checked(tmp_path, f"command = {json.dumps(command)}\nenv.OWN = '-a -Dport=$PORT'")
+
+    assert ("has spaces" in program_checks.ambiguous_word(program, {})) == is_refused

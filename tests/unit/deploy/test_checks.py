@@ -244,6 +244,23 @@ def test_checks_restore_the_environment(fleet: Fleet) -> None:
     assert dict(os.environ) == before
 
 
+def test_unquoted_variable_is_refused_only_in_a_new_release(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = worker("mail", command="true $OPTS")
+    for name in "r1", "r2", "r3":
+        fleet.release(name, text, env='OPTS="-a -b"')
+    with monkeypatch.context() as earlier_build:
+        earlier_build.setattr("waypost._deploy.on_machine.machine.ambiguous_word", lambda *_: "")
+        assert fleet.deploy("r1")
+        assert fleet.deploy("r2")
+
+    assert fleet.deploy("r2", restart="mail")
+    assert fleet.deploy("r1")
+    with pytest.raises(WaypostError, match=r"The value of \$OPTS has spaces"):
+        fleet.deploy("r3")
+
+
 def _assert_refused(fleet: Fleet, message: str, name: str = "r1", hosts: str = "") -> None:
     with pytest.raises(WaypostError, match=re.escape(message)):
         fleet.deploy(name, hosts)

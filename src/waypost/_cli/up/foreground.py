@@ -28,6 +28,7 @@ from waypost._application.programs import FileProgram, program_of
 from waypost._application.tables import JobTable
 from waypost._cli.up.registry import DEVELOPER
 from waypost._cli.up.workspace import Workspace
+from waypost._os.executables import fault_of
 from waypost.errors import Invalid
 
 
@@ -53,6 +54,8 @@ class Foreground:
 
     def __init__(self, command: Sequence[str], programs: Collection[FileProgram]) -> None:
         """Raise ``Invalid`` if the command cannot be found."""
+        if fault := fault_of(command[0]):
+            raise Invalid(fault)
         if not shutil.which(command[0]):
             raise Invalid(f"Cannot find the command {command[0]!r}. Install it, or check $PATH.")
 

@@ -71,6 +71,8 @@ def check(configuration: Configuration, selection: Selection) -> dict[str, Local
     programs = dict[str, LocalProgram]()
     for name, file_program in selection.started.items():
         programs[name] = program_checks.checked_program(file_program, os.environ, taken_ports)
+        if error := program_checks.ambiguous_word(programs[name], os.environ):
+            raise Invalid(error)
 
     paused = {name for name, program in programs.items() if not program.replicas}
     started = dict[str, LocalProgram]()

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._application.program_checks import ambiguous_word
 from waypost._application.programs import Shipped
 from waypost._client import machine_tokens
 from waypost._deploy import needrestart, systemd_host
@@ -134,6 +135,7 @@ class Machine:
         installation.check()
         self._server = self._find_server(members)
         access = self._check_access()
+        ambiguities = (ambiguous_word(program, {}) for program in release.programs.values())
 
         survey = Survey(
             source=release.source,
@@ -154,6 +156,7 @@ class Machine:
             unused_volumes=installation.unused_volumes(),
             inheritance=inheritance,
             is_folder_old=migration.predates(release.path, inheritance),
+            new_release_errors=tuple(filter(None, ambiguities)),
         )
         if not access.is_admin:
             return survey

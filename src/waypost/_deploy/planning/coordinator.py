@@ -100,6 +100,9 @@ class Deploy:
         for note in notes:  # They may explain a refusal.
             reporter.note(note)
         plan = _make_checked_plan(fleet, record, options)
+        is_new = plan.attempt.is_changed or fleet.lead_survey.folder != record.current
+        if is_new and not _is_rollback(plan, options):
+            safeguards.check_new_release(fleet)
         self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
         stopping = safeguards.check_absent_machines(
             fleet, plan.record, options.without, reporter, clock

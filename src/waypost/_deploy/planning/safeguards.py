@@ -166,6 +166,13 @@ def check_origin(record: ApplicationRecord, origin: str) -> None:
     )
 
 
+def check_new_release(fleet: Fleet) -> None:
+    """Raise ``Invalid`` for a mistake that a release that has already run may keep."""
+    for survey in fleet.surveys.values():
+        if survey.new_release_errors:
+            raise Invalid(survey.new_release_errors[0])
+
+
 def check_firewalls(fleet: Fleet) -> None:
     """Raise ``Rejected`` if any program of a machine could call an enforced service."""
     for machine, survey in fleet.surveys.items():
