@@ -5,13 +5,13 @@ and defers expensive imports until a fixture is used.
 """
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import pytest
 
-lazy from waypost._calls.router import close_shared_clients
-lazy from waypost._client.settings.extras import server_problem
-lazy from waypost.testing import registry
-lazy from waypost.testing._registry import AsyncTemporaryRegistry, TemporaryRegistry, as_async
+# pytest reads every attribute of a plugin, which would resolve a lazy import.
+if TYPE_CHECKING:
+    from waypost.testing._registry import AsyncTemporaryRegistry, TemporaryRegistry
 
 __all__ = ["waypost_async_registry", "waypost_registry"]
 
@@ -32,6 +32,10 @@ def waypost_registry(
     Yields:
         The running registry.
     """
+    from waypost._calls.router import close_shared_clients
+    from waypost._client.settings.extras import server_problem
+    from waypost.testing import registry
+
     if problem := server_problem():
         pytest.fail(problem, pytrace=False)
 
@@ -61,4 +65,6 @@ def waypost_async_registry(waypost_registry: TemporaryRegistry) -> AsyncTemporar
     Returns:
         The same registry, with awaitable methods.
     """
+    from waypost.testing._registry import as_async
+
     return as_async(waypost_registry)

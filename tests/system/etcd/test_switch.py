@@ -218,7 +218,7 @@ async def test_node_that_stops_while_it_leaves_etcd_ends_its_lease(
     leases = logs.present.node_leases
     await wait_until(lambda: leases.tasks)
 
-    logs._loaded()._leave()
+    logs._leave()
     await logs.stop()
 
     assert all(task.done() for task in leases.tasks)
