@@ -28,7 +28,5 @@ def test_test_killer_runs_the_mutated_code() -> None:
 
 
 def test_killer_that_skips_the_mutated_module_is_rejected() -> None:
-    with pytest.raises(
-        LookupError, match=r"did not import .* with mutant match-index-decreases applied"
-    ):
-        run("match-index-decreases", "tests/unit/consensus/core/test_quorum.py")
+    with pytest.raises(LookupError, match=r"did not import .* with mutant wal-skips-fsync applied"):
+        run("wal-skips-fsync", "tests/unit/consensus/core/test_quorum.py")
