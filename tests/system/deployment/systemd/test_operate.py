@@ -203,5 +203,5 @@ def dump_and_restore(shop: Shop) -> None:
     section = GUIDE.section("Dump a database every night").replace("Mon.dump", file.name)
     m1.write("/srv/restore", GUIDE.files["restore"])
     for command in re.findall(r"(?m)^waypost (?:logs|exec) .*", section):
-        m1.run(f"cd /srv; {command}")
+        m1.run(f"HOME=/srv; cd /srv; {command}")
     assert m1.run(count) == dumped != "0"
