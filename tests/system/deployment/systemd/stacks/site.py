@@ -54,6 +54,15 @@ class Site:
         assert result.code == 0, result.out
         return result.out.strip()
 
+    def get(self, service: str, path: str = "/") -> str:
+        """Call a service through the proxy, and return the body of its good response."""
+        curl = f"curl -fsS 'http://127.0.0.1:9000{path}'"
+        token = f"/run/{service}-tester.token"
+        allow = f"waypost allow {service}-tester --calls {service} --output {token}"
+        self.machine.run(f"test -e {token} || {allow}")
+        options = f"--server @{token} --upstream {service}:9000"
+        return self.machine.run(f"waypost run {options} -- {curl}")
+
     @contextlib.contextmanager
     def serving_mirror(self) -> Generator[Process]:
         """Serve the mirror during a block. The process logs each request to its ``err``."""
