@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import Host
-from tests.unit.deploy.tables import database, job, service
+from tests.unit.deploy.tables import database, job, service, worker
 from tests.unit.deploy.team import API, WEB, Team
 from waypost._deploy.on_machine.unit_files import UnitFiles
 from waypost._deploy.shipping.shipment import BuildFailed
@@ -235,6 +235,13 @@ def test_file_with_the_secrets_stays_behind_in_later_deploys_too(team: Team) -> 
     team.ship("b")
 
     assert "first-password" not in _stored_text(team.fleet.m2)
+
+
+def test_new_variables_are_refused_if_an_unquoted_one_gets_spaces(team: Team) -> None:
+    team.ship("a", API + worker("mail", "m1", command="true $OPTS"), f"{SECRETS}OPTS=-a")
+
+    with pytest.raises(Invalid, match=r"The value of \$OPTS has spaces"):
+        team.deploy(f'{SECRETS}OPTS="-a -b"')
 
 
 def test_secrets_of_another_environment_stay_behind(team: Team) -> None:

@@ -100,9 +100,6 @@ class Deploy:
         for note in notes:  # They may explain a refusal.
             reporter.note(note)
         plan = _make_checked_plan(fleet, record, options)
-        is_new = plan.attempt.is_changed or fleet.lead_survey.folder != record.current
-        if is_new and not _is_rollback(plan, options):
-            safeguards.check_new_release(fleet)
         self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
         stopping = safeguards.check_absent_machines(
             fleet, plan.record, options.without, reporter, clock
@@ -484,9 +481,13 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
     )
 
     if not _is_rollback(plan, options):
+        has_new_files = plan.attempt.is_changed or fleet.lead_survey.folder != record.current
+        has_new_variables = options.shipping and options.shipping.variables != record.variables
+        if has_new_files or has_new_variables:
+            safeguards.check_new_release(fleet)
         if not (options.restarted and record.current):  # After a removal, it starts everything.
             safeguards.check_firewalls(fleet)
-        if options.shipping is None or options.shipping.variables != record.variables:
+        if options.shipping is None or has_new_variables:
             safeguards.check_skipped_jobs(fleet, plan)
 
     # No other application may still call a service that this deploy removes.
