@@ -32,6 +32,14 @@ def test_javas_home_is_the_programs_home(fleet: Fleet) -> None:
     assert variables_of(fleet, "api")["UV_NO_SYNC"] == "1"
 
 
+def test_javas_home_does_not_compete_with_the_programs_options(fleet: Fleet) -> None:
+    options = {"env.JAVA_TOOL_OPTIONS": "-Xmx64m"}
+    fleet.install("r1", worker("mail", volumes=["files"], **options))
+
+    variables = variables_of(fleet, "mail")
+    assert variables["JDK_JAVA_OPTIONS"] == f"-Duser.home={variables['HOME']}"
+
+
 def test_javas_home_moves_only_if_that_leaves_no_file_behind(fleet: Fleet) -> None:
     fleet.install("r1", worker("empty") + worker("full"))
     write_cache(fleet, "empty", "members-1.json")

@@ -95,6 +95,11 @@ def test_build_has_its_own_user_variables_and_cache(machine: Machine, release: R
     assert machine.attempt(f"test -e {_CACHE}").code
 
 
+def test_builder_of_an_earlier_waypost_gets_its_home(machine: Machine, release: Release) -> None:
+    machine.run(f"usermod --home /nonexistent {_USER}")
+    assert release.build("getent passwd $USER | cut -d: -f6") == [_CACHE, "done: "]
+
+
 def test_secret_is_only_in_the_environment(machine: Machine, release: Release) -> None:
     with release.start('echo "$TOKEN"; sleep 100', {"TOKEN": "the-secret"}) as process:
         assert process.read_line().strip() == "***"
