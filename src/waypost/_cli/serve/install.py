@@ -31,8 +31,9 @@ from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
 from waypost._cli.serve.access import must_be_secured, read_join
 from waypost._client.admin import request_access, request_cluster
-from waypost._deploy import needrestart
+from waypost._deploy import needrestart, reserved_ports
 from waypost._deploy import systemd_host as host
+from waypost._lifecycle.sockets import listeners_of
 from waypost._net.host_port import split_host_port
 from waypost._net.ip import is_loopback
 from waypost._net.operator_socket import USUAL_DATA_DIR, operator_connection_string
@@ -141,6 +142,8 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     finally:
         JOIN_FILE.unlink(missing_ok=True)
 
+    listeners = listeners_of([int(_property("MainPID"))])
+    reserved_ports.keep("node", {listener.port for listener in listeners})
     host.run("systemctl", "enable", UNIT)
     os.sync()  # systemctl does not sync the link that starts the unit at boot.
     _report(options["name"], state, is_started=must_start)

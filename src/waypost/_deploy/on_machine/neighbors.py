@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from waypost._application import program_checks
 from waypost._application.private_ports import GUARD_NAME, LOADED_FILE
+from waypost._deploy import reserved_ports, units
 from waypost._deploy import systemd_host as host
-from waypost._deploy import units
 from waypost._deploy.on_machine.locks import machine_lock
 from waypost._deploy.on_machine.unit_files import marked_units
 from waypost._deploy.state import STATE_NAME
@@ -28,7 +28,7 @@ from waypost._os.files import create_directory
 from waypost.errors import Rejected
 
 _PORTS: Final = range(20_000, 30_000)
-"""The ports for replicas, which are below those that Linux gives to outgoing connections."""
+"""The ports for replicas, which are below those that Linux usually gives to connections."""
 _GUARD: Final = f"{GUARD_NAME}.service"
 _GUARD_FILE: Final = f"etc/systemd/system/{_GUARD}"
 _BOOT_LINK: Final = f"etc/systemd/system/multi-user.target.wants/{_GUARD}"
@@ -79,8 +79,14 @@ class Claim(NamedTuple):
 
 
 def protect(root: Path) -> None:
-    """Make the rules match the units of all applications. The caller must hold ``machine_lock``."""
-    rules = rules_text(list(_claims(root)))
+    """Make the rules and the reserved ports match the units of all applications.
+
+    The caller must hold ``machine_lock``.
+    """
+    claims = list(_claims(root))
+    reserved_ports.keep("programs", {port for claim in claims for port in claim.mark.ports}, root)
+
+    rules = rules_text(claims)
     if not rules:
         _remove_guard(root)
         return
@@ -126,7 +132,8 @@ def free_port(root: Path, taken: Collection[int]) -> int:
         used.update(mark.ports)
 
     for port in _PORTS:
-        if port not in used and not program_checks.is_in_use(port):
+        is_unused = port not in used and not program_checks.is_in_use(port)
+        if is_unused and reserved_ports.take(port, root):
             return port
     raise Rejected(f"The ports {_PORTS[0]} to {_PORTS[-1]} are all in use. Stop some programs.")
 
