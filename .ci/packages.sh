@@ -2,6 +2,8 @@
 # The Debian packages of the tests. Each entry is PROGRAM=PACKAGE or FILE=PACKAGE.
 
 gate_packages=(
+  caddy=caddy            # the Django recipe, like the next one
+  /usr/bin/pg_ctlcluster=postgresql
   chromium=chromium      # the console
   curl=curl              # the examples in the docs
   dig=bind9-dnsutils     # a DNS client
@@ -23,7 +25,7 @@ gate_packages=(
 )
 
 full_packages=(
-  caddy=caddy                # the gateway guide
+  cargo=cargo                # a Rust project that is deployed
   cc=gcc                     # the library that injects disk faults
   dnsperf=dnsperf            # a DNS client, like the next three
   haproxy=haproxy
@@ -37,7 +39,6 @@ full_packages=(
   mvn=maven
   openssl=openssl            # certificates for etcd with TLS
   ps=procps                  # lists a server's workers
-  /usr/bin/pg_ctlcluster=postgresql # the database guide
   puma=puma                  # a Rails application, like the next one
   /usr/bin/rails=ruby-railties
   /usr/share/doc/redmine-sqlite=redmine-sqlite # an application with uploads, like the next one

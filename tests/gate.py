@@ -6,8 +6,8 @@ test in ``UPGRADES``, and ``TESTS``. No test gets both markers. Outside ``UPGRAD
 the marker ``prove`` gets neither.
 
 Each test with real processes costs time and can fail on a busy machine, so list only one for each
-thing that users run. It must not download anything, except the libraries with which the upgrade
-test runs earlier releases on Debian's Python.
+thing that users run. It must not download anything, except the pinned libraries of the Django
+recipe, and those with which the upgrade test runs earlier releases on Debian's Python.
 """
 
 import functools
@@ -97,6 +97,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # A deploy with systemd and ssh
     f"{_ON_SYSTEMD}test_two_machines.py": (),
     f"{_ON_SYSTEMD}test_shipping.py": ("test_project_is_shipped_built_and_deployed",),
+    f"{_ON_SYSTEMD}test_stacks.py": ("test_stack_is_released_twice_and_rolled_back[django]",),
     f"{_ON_SYSTEMD}test_upgrade.py": (),
     f"{_ON_SYSTEMD}test_accidents.py": (),
     f"{_ON_SYSTEMD}test_ordinary_server.py": (),

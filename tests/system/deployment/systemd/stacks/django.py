@@ -12,9 +12,9 @@ from typing import Final
 
 from tests.support.downloads import cached, installed
 from tests.support.pages import Page
-from tests.support.systemd_machines import Machine
+from tests.support.systemd_machines import PYTHON, Machine
 from tests.support.waiting import poll_until
-from tests.system.deployment.systemd.stacks.site import MIRROR, Site, Stack
+from tests.system.deployment.systemd.stacks.site import MIRROR, PROJECT, Site, Stack
 
 GUIDE: Final = Page("django.md")
 DOMAIN: Final = "shop.local"
@@ -79,12 +79,15 @@ def install_tools(site: Site) -> None:
 
 def prepare(site: Site) -> None:
     install_tools(site)
-    site.run(f"export HOME=/srv; uv init --bare --name shop; {GUIDE.command('uv add')}")
-    site.run(".venv/bin/django-admin startproject shop .")
+    # Writing and deleting the files of Django on a disk would take a third of the test's time.
+    for folder in "/var/cache", "/var/lib/waypost-releases":
+        site.machine.run(f"mkdir -p {folder}; mount -t tmpfs -o mode=755 tmpfs {folder}")
+    site.run(f"export HOME=/tmp; uv init --bare --name shop; {GUIDE.command('uv add')} --no-sync")
+    site.run(f"{PYTHON} -m django startproject shop .")
 
     files = {name: text.replace("example.com", "local") for name, text in GUIDE.files.items()}
     for name, text in ("shop/settings.py", files["shop/settings.py"]), ("shop/urls.py", _URLS):
-        files[name] = f"{site.run(f'cat {name}')}\n{text}"
+        files[name] = site.machine.run(f"cat {PROJECT}/{name}") + f"\n{text}"
     postgres = max(Path("/usr/lib/postgresql").glob("*/bin"))
     start = Page("databases.md").files["start-postgres"]
     files["start-postgres"] = re.sub(r"/usr/lib/postgresql/\d+/bin", str(postgres), start)
