@@ -124,6 +124,10 @@ class Visitor:
         return self.get(f"/media/loud-{name}")
 
 
+def _call(site: Site) -> str:
+    return Visitor(site.machine).get("/")
+
+
 def _check_first_release(site: Site) -> None:
     visitor = Visitor(site.machine)
     assert visitor.curl(f"-w '%{{redirect_url}}' http://{DOMAIN}/a") == f"{visitor.url}/a"
@@ -151,12 +155,12 @@ def _check_rollback(site: Site) -> None:
     assert visitor.upload("later.txt") == "LATER.TXT by first-release"
 
 
-ROWS: Final = [
+ROWS: Final[list[Stack]] = [
     Stack(
         "django",
         prepare,
         edit,
-        lambda site: Visitor(site.machine).get("/"),
+        _call,
         first_options="--env-file production.env",
         after_first=_check_first_release,
         after_rollback=_check_rollback,
