@@ -36,6 +36,7 @@ Environment=PYTHONUNBUFFERED=1
 Environment=UV_NO_SYNC=1
 Environment=YARN_ENABLE_GLOBAL_CACHE=false
 Environment=pnpm_config_verify_deps_before_run=false
+Environment=pnpm_config_pm_on_fail=ignore
 Environment=PORT=20000
 BindReadOnlyPaths=/m1/var/lib/waypost-deploy/shop/api@r1.toml:/srv/r1/services.toml
 BindReadOnlyPaths=/m1/var/lib/waypost-deploy/shop/api@r1.env:/srv/r1/.env

@@ -20,11 +20,22 @@ _SETTINGS: Final[tuple[tuple[_Place, str, str], ...]] = (
     ("program", "UV_NO_SYNC", "1"),
     # Yarn loads packages from its cache. Its mirror in the home folder still saves the downloads.
     ("both", "YARN_ENABLE_GLOBAL_CACHE", "false"),
-    # pnpm puts its store into the release if it cannot link to the home folder. It also installs
-    # again before it runs a script, if the settings differ from the build's.
+    # pnpm puts its store into the release if it cannot link to the home folder. Before it runs a
+    # script, it installs again if the settings differ from the build's, and downloads the version
+    # of itself that the project names.
     ("build", "pnpm_config_store_dir", "{cache}/pnpm-store"),
     ("program", "pnpm_config_verify_deps_before_run", "false"),
+    ("program", "pnpm_config_pm_on_fail", "ignore"),
 )
+
+# pnpm 10 reads only variables that begin with npm_config_, and npm warns of those that it does not
+# know. This file has the lowest precedence, and later versions ignore it.
+BUILD_SETUP: Final = """
+[ -e "$HOME/.config/pnpm/rc" ] || {
+    mkdir -p "$HOME/.config/pnpm" && echo "store-dir=$HOME/pnpm-store" >"$HOME/.config/pnpm/rc"
+}
+"""
+"""The shell commands that precede a build, for a tool that no variable reaches."""
 
 
 def tool_variables(

@@ -32,7 +32,7 @@ from waypost._deploy import systemd_host as host
 from waypost._deploy import units
 from waypost._deploy.on_machine import neighbors
 from waypost._deploy.on_machine.search_paths import python_folder_of, search_path_of
-from waypost._deploy.on_machine.tool_settings import tool_variables
+from waypost._deploy.on_machine.tool_settings import BUILD_SETUP, tool_variables
 from waypost._deploy.systemctl import UnitState, states_of, systemctl
 from waypost.errors import Rejected
 
@@ -491,7 +491,7 @@ def _script(command: str, variables: Mapping[str, str], *, has_python: bool) -> 
     lines = [f"export {shlex.quote(f'{name}={value}')}" for name, value in variables.items()]
     shell = f"/bin/sh -ec -- {shlex.quote(command.replace('$$', '$'))} </dev/null"
     lines.append(f"{shell} || exit\n{_COMPILE}" if has_python else f"exec {shell}\n")
-    return os.fsencode("\n".join(lines))
+    return os.fsencode(BUILD_SETUP + "\n".join(lines))
 
 
 def _unit_of(source: str) -> str:
