@@ -74,7 +74,7 @@ def fill_mirror(folder: Path) -> None:
         name, version = tarball["name"], tarball["version"]
         dist = {"tarball": f"{MIRROR}/{tarball['filename']}", "integrity": tarball["integrity"]}
         (index := folder / name / "index.html").parent.mkdir(parents=True, exist_ok=True)
-        package = json.loads(index.read_text()) if index.exists() else {"versions": {}, "time": {}}
+        package = json.loads(index.read_text() if index.exists() else '{"versions":{},"time":{}}')
         package["versions"][version] = by_id[tarball["id"]] | {"dist": dist}
         package["time"][version] = "2020-01-01T00:00:00Z"  # pnpm and Yarn refuse a new version.
         index.write_text(json.dumps(package | {"name": name, "dist-tags": {"latest": version}}))
