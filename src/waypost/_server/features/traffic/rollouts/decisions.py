@@ -310,7 +310,9 @@ def _after_holds(progress: Progress) -> RoutingRule:
     if progress.rollout.plan.require_evidence:
         return _failed(progress, f"{missing} The plan requires evidence.")
     if progress.witnesses.has_callers and not progress.rollout.plan.deadline_ms:
-        missing += " To wait for more calls next time, set a deadline in the rollout's plan."
+        missing += (
+            ' To wait for more calls next time, set deadline = "10m" in [services.NAME.rollout].'
+        )
     return in_state(rule, "completed", missing, now_ms, label="not measured")
 
 
