@@ -269,10 +269,15 @@ def _perform(planned: Deploy, run: Callable[[], bool], options: DeployOptions) -
         click.confirm("Remove the application?", abort=True, err=True)
 
     try:
-        return exits.OK if run() else exits.NOT_AS_WANTED
+        if not run():
+            return exits.NOT_AS_WANTED
     except KeyboardInterrupt:
         warn("The machines remove the versions that are not accepted. Run the command again.")
         raise
+
+    with suppress(OSError):
+        click.echo("Done.", err=True)
+    return exits.OK
 
 
 def _user_name() -> str:

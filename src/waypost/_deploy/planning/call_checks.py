@@ -20,7 +20,6 @@ _AVOIDED_CALLS: Final = 2 * SAMPLE_MIN
 """The calls to the old replicas during which the new ones get a sample, unless they are avoided."""
 _NOW_S: Final = REPORT_S / 2
 """The age of the reports that show the present, which are at most one from each caller."""
-_WAITING: Final = "Waiting for reports on its calls."
 _REPLACED: Final = "It has replaced the old version."
 
 _Finding = Literal["works", "fails", "both fail", "unknown"]
@@ -215,7 +214,9 @@ class CallChecks:
             if is_final or finding != "unknown":
                 return _Watch(comparison, finding)
 
-            self._context.progress.show(f"{step.name} {version}", _WAITING)
+            self._context.progress.show(
+                f"{step.name} {version}", "Waiting for reports on its calls."
+            )
             yield None
 
     def _await_latest(
@@ -235,7 +236,11 @@ class CallChecks:
             count = _latest(_of_version(recent.versions, version, now_s - since_s), _NOW_S)
             if count.is_working or now_s >= deadline_s:
                 break
-            self._context.progress.show(f"{name} {version}", _WAITING)
+            text = (
+                "Checking that its calls succeed now that the whole release runs, for at most "
+                f"{math.ceil(deadline_s - now_s)} s."
+            )
+            self._context.progress.show(f"{name} {version}", text)
             yield None
         return count
 
