@@ -20,6 +20,8 @@ STEADY_S: Final = 10.0
 """How long a worker must stay up. Most faults of a configuration show within seconds."""
 BOOT_S: Final = 30.0
 """How long an accepted version may take to become healthy after its start, as after a boot."""
+NOT_SERVING: Final = "does not accept connections, or has not registered."
+"""Ends the verdict on an instance of which nothing is known yet, as is usual during its start."""
 PROGRESS_S: Final = 10.0
 """How often a long wait prints its progress, so that the log of a CI job does not look stuck."""
 TEXT_CHARS_MAX: Final = 256
@@ -231,6 +233,8 @@ class Trial(msgspec.Struct, frozen=True):
     """They are ``waiting`` while the old version stops, and only a job can be ``done``."""
     why: str = ""
     """How a replica has ended, such as "was killed by signal 9"."""
+    refusal: str = ""
+    """The error with which ``waypost run`` has refused or stopped the program, or ""."""
 
 
 class OngoingRun(msgspec.Struct, frozen=True):

@@ -557,6 +557,20 @@ def test_caller_of_an_enforced_service_never_uses_plaintext(mesh: Mesh) -> None:
     poll_until(lambda: "enforces mutual TLS" in post(port).text, "the proxy avoids the instance")
 
 
+def test_deployed_program_ends_with_the_reason_for_its_stop(mesh: Mesh) -> None:
+    mesh.allow("open")
+    (file := mesh.directory / "open.toml").write_text('services.open.run.command = "true"')
+    program = *PROGRAM, "http", str(port := free_port()), "0.0.0.0"
+    noisy = "sh", "-c", 'trap "echo Traceback >&2" TERM; "$@" & wait; kill $!', "sh", *program
+    flags = "--file", str(file), "--confirmation", str(file.with_suffix(".json")), "--mtls"
+
+    result = mesh.start("open", "run", "open", *flags, "--port", str(port), "--", *noisy).wait()
+
+    assert result.code == 64
+    assert "Traceback" in result.err
+    assert result.err.splitlines()[-1].startswith("waypost: The program listens on 0.0.0.0")
+
+
 def test_program_on_all_addresses_needs_its_own_port(mesh: Mesh) -> None:
     mesh.allow("wide")
     program = *PROGRAM, "http", str(port := free_port()), "0.0.0.0"

@@ -17,6 +17,7 @@ LATE_S = 9.0
 """How long a unit in the mode "late crash" stays up."""
 _ENDINGS = {
     "crash": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=3"),
+    "code 64": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=64"),
     "code 124": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=124"),
     "oom": ("failed", "Result=oom-kill\nExecMainCode=2\nExecMainStatus=9"),
     "signal": ("failed", "Result=signal\nExecMainCode=2\nExecMainStatus=9"),

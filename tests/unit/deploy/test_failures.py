@@ -38,6 +38,27 @@ def test_failed_release_leaves_the_old_one(fleet: Fleet, mode: str, why: str) ->
     assert fleet.registry.requests["withdraw"] == [[]]
 
 
+@pytest.mark.parametrize(
+    ("mode", "last_line", "why"),
+    [
+        ("code 64", "waypost: Use 127.0.0.1.", "Waypost cannot run it on m1. Use 127.0.0.1."),
+        ("code 64", "Usage: api", "It exited with code 64 on m1."),
+        ("crash", "waypost: A warning.", "It exited with code 3 on m1."),
+    ],
+)
+def test_refusal_of_waypost_replaces_the_output(
+    fleet: Fleet, mode: str, last_line: str, why: str
+) -> None:
+    fleet.release("r1", service("api"), api=mode)
+    fleet.journal = ["Traceback", last_line]
+
+    assert not fleet.deploy("r1")
+
+    assert fleet.output[0] == f"api r1: failed. {why}"
+    assert any("Traceback" in line for line in fleet.output) == why.startswith("It exited")
+    assert fleet.registry.requests["abort"] == [("api", "r1")]
+
+
 def test_rejected_release_gets_no_second_attempt_by_accident(fleet: Fleet) -> None:
     fleet.install("r1", service("api"))
     fleet.release("r2", service("api"), api="faulty")

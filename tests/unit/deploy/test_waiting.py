@@ -1,10 +1,13 @@
 """Tests for the time that ``waypost deploy`` gives a program, and for its lines of progress."""
 
+from unittest.mock import AsyncMock
+
 import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.host import LATE_S, SLOW_S
 from tests.unit.deploy.tables import database, job, service, timer, worker
+from waypost._deploy.messages import NOT_SERVING, Verdict
 
 PINNED_CALLER = timer("mail", version="1", calls=["db"])
 
@@ -44,6 +47,25 @@ def test_timeout_excludes_the_wait_for_the_old_version(fleet: Fleet) -> None:
     assert fleet.deploy("r1")
 
     assert fleet.elapsed_s == SLOW_S + 2
+
+
+@pytest.mark.parametrize(
+    ("why", "text"),
+    [
+        (f"It {NOT_SERVING}", "It is still starting on m1, and has 20 s left (--timeout)."),
+        ("503.", "It is not healthy yet on m1, and has 20 s left (--timeout). 503."),
+    ],
+)
+def test_slow_start_shows_the_time_that_is_left(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, why: str, text: str
+) -> None:
+    fleet.release("r1", service("api"))
+    verdict = AsyncMock(return_value=Verdict("unhealthy", why))
+    monkeypatch.setattr(fleet.registry, "verdict", verdict)
+
+    assert not fleet.deploy("r1", timeout_s=30)
+
+    assert fleet.output[0] == f"[10 s] api r1: {text}"
 
 
 def test_unhealthy_service_fails_after_the_timeout(fleet: Fleet) -> None:

@@ -192,7 +192,9 @@ def _start_registered(
         server.claim = Claim(guard.note_original)
 
     watch = unguarded if guard is None else guard.watch_under_systemd
-    command = RunCommand(server, ready_socket, invocation.stop_signal)
+    command = RunCommand(
+        server, ready_socket, invocation.stop_signal, is_deployed=invocation.is_deployed
+    )
 
     async def follow() -> _Outcome:
         outcome: _Outcome = await command.run(attach, watch)

@@ -145,12 +145,18 @@ class RunCommand(_Command):
     _program: child.Program
 
     def __init__(
-        self, server: ProgramServer, ready_socket: socket.socket | None, stop_signal: int
+        self,
+        server: ProgramServer,
+        ready_socket: socket.socket | None,
+        stop_signal: int,
+        *,
+        is_deployed: bool,
     ) -> None:
         """If ``stop_signal`` is 0, the program gets the signal that this process has received."""
         super().__init__(server, ready_socket)
         self._server = server
         self._stop_signal = stop_signal
+        self._is_deployed = is_deployed
         self._is_program_stopping = False
         self._has_registered = False
         self._error: WaypostError | None = None
@@ -184,6 +190,8 @@ class RunCommand(_Command):
             await program.close()
 
         if self._error is not None:
+            if self._is_deployed:  # Print it again, because a deploy reads the last line.
+                raise self._error
             raise click.exceptions.Exit(exits.exit_code_of(self._error))
         return program
 

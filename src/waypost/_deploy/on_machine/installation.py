@@ -48,6 +48,7 @@ from waypost._protocol.native.applications import Confirmation, environment_of
 from waypost._protocol.native.programs import KILLED_AT_STOP
 
 _NAMED_FILES_MAX: Final = 10
+_REFUSAL_CODES: Final = 4, 64, 74, 126, 127  # How 'waypost run' exits after an error of its own
 
 
 class _Candidate(NamedTuple):
@@ -439,11 +440,11 @@ class Installation:
     def _status_from(self, name: str, all_states: Mapping[str, UnitState]) -> Trial:
         candidate = self._trials[name]
         states = [all_states[unit] for unit in candidate.units]
-        for state in states:
+        for unit, state in zip(candidate.units, states, strict=True):
             if state.has_ended:
                 program = self._release.programs[name]
                 ending = program.timeout_ending(state.exit_code, state.uptime_s) or state.ending
-                return Trial("failed", ending)
+                return Trial("failed", ending, _refusal_of(unit, state))
 
         are_active = all(state.is_active for state in states)
         if candidate.described.kind == "job":  # A job's unit becomes active once it has succeeded.
@@ -723,6 +724,15 @@ def _reminders(text: str) -> Generator[None]:
         yield
     finally:
         has_ended.set()
+
+
+def _refusal_of(unit: str, state: UnitState) -> str:
+    """Return the error with which ``waypost run`` has ended a unit, or "" if the program has."""
+    # Neither sign is enough, because a program may use the same codes, or crash after a warning.
+    if state.exit_code not in _REFUSAL_CODES:
+        return ""
+    line = "".join(host.journal_lines(unit, 1)[-1:])
+    return line.removeprefix("waypost: ") if line.startswith("waypost: ") else ""
 
 
 def _crash_since(acceptance: _Acceptance, states: Mapping[str, UnitState]) -> str:

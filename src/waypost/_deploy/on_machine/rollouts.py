@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._client.registry import Registry, core_of
-from waypost._deploy.messages import Verdict
+from waypost._deploy.messages import NOT_SERVING, Verdict
 from waypost._net.ip import is_loopback
 from waypost._protocol.native.diagnostics import RecentCalls
 from waypost._protocol.native.wire import Inspect
@@ -209,7 +209,7 @@ async def _obstacle(registry: Registry, service: str, instance_id: str) -> str:
         for check in (await registry.checks(service)).checks:
             if instance_id in (_ANY_INSTANCE, check.id) and check.status == "critical":
                 return f"The check of {check.id} fails: {check.output.strip() or 'no result yet'}"
-    return f"{instance_id or 'It'} does not accept connections, or has not registered."
+    return f"{instance_id or 'It'} {NOT_SERVING}"
 
 
 def _canary_verdict(rollout: RolloutStatus) -> Verdict:

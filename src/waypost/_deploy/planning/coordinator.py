@@ -388,7 +388,7 @@ class Deploy:
     def _report_failure(self, step: Step, failure: Failed) -> None:
         """Show the failure, with the program's last output and hints about likely causes."""
         self._reporter.result(step.name, failure.version, failure.result, failure.why)
-        if not failure.machine:
+        if failure.is_explained or not failure.machine:
             return
 
         with suppress(WaypostError):

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from waypost._deploy.messages import BOOT_S, STEADY_S, Trial, Verdict
+from waypost._deploy.messages import BOOT_S, NOT_SERVING, STEADY_S, Trial, Verdict
 from waypost._deploy.planning.call_checks import CallChecks
 from waypost._deploy.planning.context import DeployContext
 from waypost._deploy.planning.plan import listed
@@ -486,7 +486,14 @@ class Releaser:
                 why = f"It was not healthy on {machine} within {self._timeout_s:g} s (--timeout)."
                 raise Failed("failed", f"{why} {verdict.why}", version, machine)
 
-            self._progress.show(subject, verdict.why, verdict.phase)
+            text = verdict.why
+            if deadline_s is not None:
+                is_starting = text.endswith(NOT_SERVING)
+                state = "still starting" if is_starting else "not healthy yet"
+                left_s = deadline_s - self._clock.now()
+                wait = f"It is {state} on {machine}, and has {left_s:.0f} s left (--timeout)."
+                text = wait if is_starting else f"{wait} {text}"
+            self._progress.show(subject, text, verdict.phase)
             yield None
 
     def _worst_verdict(
@@ -575,6 +582,9 @@ class Releaser:
             else:
                 trial = self._fleet.machines[machine].trial(step.name)
 
+            if trial.refusal:
+                why = f"Waypost cannot run it on {machine}. {trial.refusal}"
+                raise Failed("failed", why, step.versions[machine], machine, is_explained=True)
             if trial.state == "failed":
                 why = f"It {trial.why} on {machine}."
                 raise Failed("failed", why, step.versions[machine], machine)

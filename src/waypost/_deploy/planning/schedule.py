@@ -26,9 +26,13 @@ class Failed(Exception):
 
     ``result`` is "rejected" if the registry has rejected the version, and otherwise "failed".
     ``machine`` is the one whose log explains the failure, or "" if there is none.
+    With ``is_explained``, ``why`` is the whole cause, and that log would only distract.
     """
 
-    def __init__(self, result: str, why: str, version: str, machine: str = "") -> None:
+    def __init__(
+        self, result: str, why: str, version: str, machine: str = "", *, is_explained: bool = False
+    ) -> None:
+        self.is_explained = is_explained
         self.result = result
         self.why = why
         self.version = version
