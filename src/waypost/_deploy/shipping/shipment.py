@@ -271,9 +271,12 @@ class Shipment:
                 )
 
         if self._is_rollback:
+            note = f"The target is {title}."
             if self._folder == self._record.current and not self._to:
-                title += ", because the latest command did not succeed"
-            self._reporter.note(f"The target is {title}.")
+                note = f"The target is {title}, because the latest command did not succeed."
+                if previous := _previous_release(self._record):
+                    note += f" The one before it is {PurePosixPath(previous).name}, for --to."
+            self._reporter.note(note)
             self._mark_unfinished(return_to=self._folder)
         self._use_variables(self._lead.file_of(self._folder))
 
