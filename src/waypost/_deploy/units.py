@@ -196,7 +196,12 @@ def _lifecycle(spec: UnitSpec, *, is_trial: bool) -> list[str]:
         # A one-time job's unit stays active after a success. The next deploy can then see that
         # success, even if this one is interrupted before it records it.
         return ["Type=oneshot", f"RemainAfterExit={'no' if spec.is_scheduled else 'yes'}"]
-    return ["Type=exec", f"Restart={'no' if is_trial else 'always'}", f"RestartSec={_RESTART_S}"]
+    return [
+        "Type=exec",
+        f"Restart={'no' if is_trial else 'always'}",
+        f"RestartSec={_RESTART_S}",
+        "SuccessExitStatus=143",  # How a JVM or a shell exits after a clean stop on SIGTERM
+    ]
 
 
 def _process(spec: UnitSpec) -> list[str]:

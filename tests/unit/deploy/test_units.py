@@ -20,6 +20,7 @@ PartOf=shop-api.target
 Type=exec
 Restart=always
 RestartSec=2
+SuccessExitStatus=143
 User=shop-api
 WorkingDirectory=/srv/r1
 ExecStart=/python/python -P -m waypost run --file /srv/r1/services.toml --version r1 \
