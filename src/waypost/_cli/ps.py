@@ -102,16 +102,12 @@ def _print_application(application: ApplicationHealth) -> None:
 
 def _row_of(placement: PlacementHealth) -> list[str | Text]:
     count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
-    is_crashing = placement.is_crashing and placement.state == "unhealthy"
-    state: str = "crashing" if is_crashing else placement.state
-    if placement.is_paused and state == "done":
-        state = "paused"
     return [
         placement.machine,
         placement.program,
         f"{count}{placement.version}" or "-",
         _replicas_text(placement),
-        output.styled(state, _STYLES.get(placement.state, "")),
+        output.styled(placement.label, _STYLES.get(placement.state, "")),
         _age_text(placement.age_ms),
         placement.folder or "-",
         placement.build or "-",

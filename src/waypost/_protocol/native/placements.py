@@ -69,6 +69,17 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the program keeps crashing here. It is then ``unhealthy``, and not ``missing``."""
     is_paused: bool = False
     """Whether the program has ``replicas = 0`` here. Without a process, it is then ``done``."""
+    label: str = ""
+    """The state as it is shown to people: ``crashing``, ``paused``, or else ``state``."""
+
+    def __post_init__(self) -> None:
+        # Decoding runs this too, which completes the response of a node that sends no label.
+        label = self.label or self.state
+        if self.is_crashing and label == "unhealthy":
+            label = "crashing"
+        elif self.is_paused and label == "done":
+            label = "paused"
+        msgspec.structs.force_setattr(self, "label", label)
 
 
 class ApplicationHealth(msgspec.Struct, frozen=True):

@@ -184,7 +184,7 @@ async def programs(call: Call) -> Response:
 
 
 async def applications(call: Call) -> Response:
-    return json_response(await call.features.diagnostics.applications())
+    return json_response(await call.features.diagnostics.applications(_namespace(call)))
 
 
 async def history(call: Call) -> Response:

@@ -251,13 +251,13 @@ class Diagnostics:
         health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
         return ProgramList([health] if health else [])
 
-    async def applications(self) -> ApplicationList:
+    async def applications(self, chosen: str = "") -> ApplicationList:
         """Return the programs of the deployed applications that a viewer may see, by machine."""
         self._node.admit("list")
         namespace = viewed_namespace(effective_identity(PRINCIPAL.get()).grants)
         if not namespace:
             require_request(wire.CLUSTER, "view the deployed applications")
-        return await in_slices(self._placements.list_applications(namespace))
+        return await in_slices(self._placements.list_applications(namespace, chosen))
 
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""

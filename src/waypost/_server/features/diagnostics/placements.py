@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._protocol.native.applications import (
     ApplicationRecord,
     Placement,
@@ -471,16 +472,18 @@ class PlacementStates:
         self._node.problems.add(self._problems, is_private=True)
         self._node.problems.common_cause = self._common_cause
 
-    def list_applications(self, namespace: str = "") -> Steps[ApplicationList]:
+    def list_applications(self, namespace: str = "", chosen: str = "") -> Steps[ApplicationList]:
         """Return the states of all applications, but of a removed one only while it still runs.
 
-        With a namespace, return only those whose programs are all in it.
+        With a namespace, return only those whose programs are all in it. With ``chosen``, return
+        only those that have a program in that namespace, where "/" stands for none.
         """
         catalog = self._node.catalog
         applications = list[ApplicationHealth]()
 
         for _, stored in sorted(catalog.applications.items()):
-            if namespace and namespaces_of(stored.record) != {namespace}:
+            namespaces = {each or NO_NAMESPACE for each in namespaces_of(stored.record)}
+            if (namespace and namespaces != {namespace}) or (chosen and chosen not in namespaces):
                 continue
 
             now_ms = self._node.writes.cluster_ms(self._node.clock())

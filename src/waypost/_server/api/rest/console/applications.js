@@ -1,6 +1,6 @@
 // The programs of the deployed applications by machine, as `waypost ps` shows them.
 
-import { get } from "./api.js";
+import { get, link, namespace, session } from "./api.js";
 import { h } from "./dom.js";
 import { badge, card, paged, table } from "./parts.js";
 import { durationText, stateWord, t } from "./words.js";
@@ -19,9 +19,19 @@ const TONES = {
 export const title = () => t("Applications", "应用");
 
 export async function show() {
-  const { applications } = await get("applications");
-  const none = t("The registry has no record of an application. Try: ", "注册中心还没有应用的记录。试试：") + "waypost deploy";
-  return [h("h1", title()), applications.length ? applications.map(applicationCard) : h("section", h("p.soft", none))];
+  const { applications } = await get("applications", { namespace: namespace() });
+  return [h("h1", title()), applications.length ? applications.map(applicationCard) : h("section", h("p.soft", emptyNote()))];
+}
+
+function emptyNote() {
+  // The console of "waypost up" has this identity (see _cli/up/registry.py).
+  if (session.name === "waypost-up")
+    return [
+      t("This page lists deployed applications, and waypost up deploys nothing. ", "此页面列出已部署的应用，而 waypost up 不进行部署。"),
+      h("a", { href: link("overview") }, t("See the running programs in the overview.", "请在总览中查看正在运行的程序。")),
+    ];
+  if (namespace()) return t("No application is deployed in this namespace.", "此命名空间中没有已部署的应用。");
+  return `${t("The registry has no record of an application. Try: ", "注册中心还没有应用的记录。试试：")}waypost deploy`;
 }
 
 function applicationCard({ name, is_deploying: isDeploying, is_unfinished: isUnfinished, placements }) {
@@ -42,7 +52,7 @@ function applicationCard({ name, is_deploying: isDeploying, is_unfinished: isUnf
   return card(title, table(headings, page.map(row), none), pager);
 }
 
-function row({ machine, program, state, is_crashing: isCrashing, version, wanted, replicas, age_ms: ageMs, folder, build }) {
+function row({ machine, program, state, label, version, wanted, replicas, age_ms: ageMs, folder, build }) {
   const groupText = (group) => {
     const otherVersion = group.version === version ? "" : ` (${group.version})`;
     return `${group.count} ${wordOf(group.state)}${otherVersion}`;
@@ -52,7 +62,7 @@ function row({ machine, program, state, is_crashing: isCrashing, version, wanted
     h("strong", program),
     wanted ? `${wanted} × ${version}` : version || "–",
     replicas.map(groupText).join(", ") || "–",
-    h(`span.badge.${TONES[state] ?? "soft"}`, wordOf(isCrashing && state === "unhealthy" ? "crashing" : state)),
+    h(`span.badge.${TONES[state] ?? "soft"}`, wordOf(label)),
     ageMs === null ? "–" : durationText(ageMs / 1000),
     folder || "–",
     build || "–",

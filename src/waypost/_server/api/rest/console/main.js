@@ -25,7 +25,7 @@ const LISTED = { overview: overviewView, applications, history, dependencies, cl
 const IS_ALLOWED = { applications: may.view, cluster: may.viewCluster, keys: may.readKeys, access: may.view };
 const VIEWS = new Map(Object.entries({ ...LISTED, search, service, instance, site, balancing, consensus }));
 const REQUIRED = { service: ["service"], instance: ["service", "id"], site: ["site"] };
-const BY_NAMESPACE = ["overview", "history", "dependencies", "keys", "search"];
+const BY_NAMESPACE = ["overview", "applications", "history", "dependencies", "keys", "search"];
 const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
