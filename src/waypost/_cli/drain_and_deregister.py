@@ -22,7 +22,8 @@ from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost._os.terminal import warn
 from waypost._protocol.native.commands import DrainHost
-from waypost._protocol.overrides import HostDrain, OverrideList, drain_warning
+from waypost._protocol.overrides import HostDrain, OverrideList, drain_warning, fallback_of
+from waypost._protocol.routing.offers import Offers
 from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey
 
@@ -333,8 +334,11 @@ async def _drain(
             "drain. If such a node is still running, the instance may get traffic for a short time."
         )
 
-    with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
-        remaining = await registry.resolve(name)
-        if warning := drain_warning(name, remaining.records):
-            warn(warning)
+    warning = drained.warning
+    if warning is None:  # The node has not been upgraded yet.
+        with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
+            offers = Offers(None, (await registry.resolve(name)).records)
+            warning = drain_warning(name, fallback_of(offers, None))
+    if warning:
+        warn(warning)
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK

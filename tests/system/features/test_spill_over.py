@@ -353,3 +353,14 @@ async def test_each_name_has_the_split_of_the_site_that_serves_it(network: SiteN
     await wait_until(
         lambda: shares() == [["far"], [], ["far"]], "the spill-over follows the remote split"
     )
+
+
+@pytest.mark.virtual_time
+async def test_drain_does_not_warn_if_the_calls_can_spill_over(network: SiteNetwork) -> None:
+    a, _, _ = await network.pair()
+    for service, warns in {"orders": False, "local": True}.items():
+        await a.register(service, "near", host="127.0.0.2")
+
+        drained = await a.features.overrides.drain((service, "near"), "", 0)
+
+        assert bool(drained.warning) == warns

@@ -102,6 +102,11 @@ class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Only Waypost's proxy and its Python client count them. Drain again to get the current number.
     """
+    warning: str | None = None
+    """Says if an operator's drain has left no healthy instance that is meant to get calls.
+
+    It is "" if there is one, and None for a provider's own drain or a node of Waypost 1.1.
+    """
 
 
 class Verify(msgspec.Struct, frozen=True, array_like=True, gc=False):

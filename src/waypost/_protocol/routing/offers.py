@@ -303,6 +303,11 @@ class Offers(dict[Candidate, Offer]):
         """The number of serving instances of each version that has any."""
         return Counter({version: weights.count for version, weights in self._serving.items()})
 
+    @property
+    def has_healthy_serving(self) -> bool:
+        """Whether an instance that is not suspect gets calls."""
+        return any((version, HEALTHY) in self._resolvable for version in self._serving)
+
     @cached_property
     def _serving(self) -> dict[str, _Weights]:
         """The own weights of the serving instances, by version."""

@@ -25,10 +25,14 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.overrides import (
+    NO_FALLBACK,
     REASON_CHARS_MAX,
+    Fallback,
     HostDrain,
     InstanceOverride,
     OverrideList,
+    drain_warning,
+    fallback_of,
     is_maintenance,
 )
 from waypost._server.catalog.access.grants import may_operate, may_request
@@ -44,8 +48,9 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.reads.offers import offers_of
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
+from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
 from waypost.errors import Invalid
 from waypost.model import (
     AS_OF_KEY,
@@ -118,7 +123,27 @@ class OverrideOperations:
         await self._node.barrier()
         self._registry.visible().record(*key)  # Raises if only an override of the instance remains.
         await self.change(*key, OperatorValues(enabled=False, why=reason, is_lasting=True))
-        return await self._registry.confirm_drain(*key, deadline_ms)
+        drained = await self._registry.confirm_drain(*key, deadline_ms)
+        service, _ = key
+        return replace(drained, warning=drain_warning(service, await self.fallback_without(key)))
+
+    async def fallback_without(self, key: InstanceKey) -> Fallback:
+        """Return where a service's calls go without one instance. The caller checks the grants."""
+        service, instance_id = key
+
+        async def at(catalog: Catalog, omitted: str = "") -> Fallback:
+            entry = catalog.services.by_name.get(service)
+            rows = dict(entry.rows) if entry else {}
+            rows.pop(omitted, None)
+            rule = catalog.routing(service)
+            return fallback_of(await in_slices(offers_of(rule, rows.values())), rule)
+
+        fallback = await at(self._node.catalog, instance_id)
+        if fallback.kind not in ("", "canary"):  # In the other cases, calls stay at this site.
+            for site in self._registry.other_sites():
+                if not site.unready_reason and await at(site.catalog) == NO_FALLBACK:
+                    return NO_FALLBACK
+        return fallback
 
     async def begin_maintenance(self, key: InstanceKey, reason: str) -> None:
         """Drain an instance as an operator, without a wait. A long reason is truncated."""

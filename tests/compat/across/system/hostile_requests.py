@@ -123,6 +123,7 @@ _REST = {
     f"POST {_ONE}/weight": _bodies({"weight": 5e-324}, {"weight": 1e308}),
     f"PUT {_ONE}/override": _bodies({"weight": 0}, {"meta": {"nacos.alias": "orders"}}),
     f"PUT {_ONE}/drain": _bodies({"why": TEXT, "deadline": 0}, {"why": "\0" * 480, "deadline": 0}),
+    f"GET {_ONE}/drain": _PLAIN,
     f"DELETE {_ONE}/drain": _PLAIN,
     f"DELETE {_ONE}/override": _PLAIN,
     f"PUT {_ONE}/checks/{{check}}": _bodies(

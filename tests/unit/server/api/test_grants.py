@@ -88,6 +88,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("list", "/api/v1/watch"),
     ],
     "POST {one}/weight": [Attempt("change", f"{INSTANCE_PATH}/weight", {"weight": 0})],
+    "GET {one}/drain": [Attempt("see", f"{INSTANCE_PATH}/drain")],
     "PUT {one}/drain": [Attempt("change", f"{INSTANCE_PATH}/drain")],
     "DELETE {one}/drain": [Attempt("change", f"{INSTANCE_PATH}/drain")],
     "GET /api/v1/overrides": [

@@ -330,7 +330,7 @@ class DrainReport(msgspec.Struct, frozen=True, gc=False):
     connections: int
     """The TCP connections, WebSockets and streams that Waypost's own callers have open."""
     warning: str = ""
-    """A warning if an operator's drain has left the service without a usable instance, or ""."""
+    """A warning if an operator's drain has left no healthy instance that is meant to get calls."""
 
 
 class BatchResult(msgspec.Struct, frozen=True, gc=False):

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -11,7 +10,7 @@ from waypost._protocol.json_views import instance_view
 from waypost._protocol.native.programs import not_a_service
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.native.wire import Consistency, Resolve
-from waypost._protocol.overrides import drain_warning
+from waypost._protocol.overrides import NO_FALLBACK
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.validation import read_number
@@ -60,6 +59,7 @@ from waypost.model import (
     Query,
     Revision,
     Source,
+    is_resolvable,
     validate_query,
 )
 
@@ -123,23 +123,24 @@ async def drain_to_stop(call: Call, body: DrainOrder) -> Response:
 async def drain(call: Call, body: OperatorDrain) -> Response:
     """Take an instance out of service until an operator undoes the drain."""
     key = call.service, call.id
-    drained = await call.features.overrides.drain(key, body.why, body.deadline_ms)
-
-    warning = ""
-    with suppress(WaypostError):  # The drain has succeeded, even if the lookup fails.
-        remaining = await call.reads.across_sites().resolve(Resolve(call.service))
-        warning = drain_warning(call.service, map(unpack, remaining.rows))
-    return _drain_report(drained, warning)
+    return _drain_report(await call.features.overrides.drain(key, body.why, body.deadline_ms))
 
 
-def _drain_report(drained: Drained, warning: str = "") -> Response:
+async def preview_drain(call: Call) -> Response:
+    record = call.reads.catalog.find(call.service, call.id)
+    if record is None or not is_resolvable(record):
+        return json_response(NO_FALLBACK)
+    return json_response(await call.features.overrides.fallback_without((call.service, call.id)))
+
+
+def _drain_report(drained: Drained) -> Response:
     report = DrainReport(
         revision=drained.revision,
         watchers=drained.watchers,
         unseen=drained.unseen,
         unreached=list(drained.unreached),
         connections=drained.connections,
-        warning=warning,
+        warning=drained.warning or "",
     )
     return json_response(report)
 

@@ -12,7 +12,7 @@ from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.native.search import SearchResults
 from waypost._protocol.native.wire import NodeStatus
-from waypost._protocol.overrides import OverrideList
+from waypost._protocol.overrides import Fallback, OverrideList
 from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt
 from waypost._protocol.routing.readiness import READY_PREFIX, ReadyStatus
 from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus
@@ -208,6 +208,10 @@ _CONSOLE_OPERATIONS: Final = (
         "List what each deployed application should run on each machine, and what it runs",
         Access.VIEWER,
         ApplicationList,
+        Parameter(
+            "namespace",
+            "Only include applications with a program in this namespace, or with `/` in none.",
+        ),
     ),
     _read(
         "/api/v1/history",
@@ -542,6 +546,15 @@ _SERVICE_OPERATIONS: Final = (
         responses={200: DrainReport},
     ),
     Operation(
+        method="GET",
+        path=f"{_INSTANCE}/drain",
+        handler=handlers.preview_drain,
+        summary="Find out where the calls would go if an instance were drained",
+        access=Access.RESOLVE,
+        description="The `kind` is empty for an instance that is unknown or already out of use.",
+        responses={200: Fallback},
+    ),
+    Operation(
         method="PUT",
         path=f"{_INSTANCE}/drain",
         handler=handlers.drain,
@@ -797,6 +810,7 @@ CONSOLE_HANDLERS: Final = {
     handlers.list_services,
     handlers.resolve,
     handlers.list_checks,
+    handlers.preview_drain,
     handlers.drain,
     handlers.deregister,
     traffic.undo_drain,

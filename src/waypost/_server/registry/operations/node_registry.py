@@ -28,6 +28,7 @@ from waypost._server.registry.operations.registrations import Leases, lease_of
 from waypost._server.registry.operations.status import status_of
 from waypost._server.registry.operations.writer import Done, Writer, check_write, write_for
 from waypost._server.registry.sites.all_sites import Sites
+from waypost._server.registry.sites.site import Site
 from waypost._server.registry.views.filtered import view_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView, RollbackDetector
@@ -185,10 +186,12 @@ class NodeRegistry:
             connections=own.connections + others.connections,
         )
 
+    def other_sites(self) -> list[Site]:
+        return [] if self._sites is None else list(self._sites.others.values())
+
     def _may_have_usable_instance(self, service: str) -> bool:
         """Return True if any site has a usable instance, or too many instances to check."""
-        sites = () if self._sites is None else self._sites.others.values()
-        catalogs = self.node.catalog, *(site.catalog for site in sites)
+        catalogs = self.node.catalog, *(site.catalog for site in self.other_sites())
         for catalog in catalogs:
             entry = catalog.services.by_name.get(service)
             if not entry:

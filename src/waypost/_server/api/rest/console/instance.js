@@ -1,10 +1,10 @@
 // The instance page, which shows details, health checks, history and operator actions.
 
 import { get, inPath, may, place, send } from "./api.js";
-import { h } from "./dom.js";
+import { h, update } from "./dom.js";
 import { coverageText } from "./figures.js";
 import { pageOfChanges } from "./history.js";
-import { addressOf, badge, button, card, confirm, isUsable, reasonOf, serviceLink, stateOf, table } from "./parts.js";
+import { addressOf, badge, button, card, confirm, reasonOf, serviceLink, stateOf, table } from "./parts.js";
 import { lastCallNote, statusCard, trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
@@ -20,7 +20,7 @@ export async function show({ service, id, before }) {
   const heading = h("h1", serviceLink(service), ` / ${id}`);
   const history = card(t("History", "历史"), changes);
   const path = `services/${inPath(service)}/instances/${encodeURIComponent(id)}`;
-  const checks = instance && (await checksOf(path));
+  const [checks] = instance ? await Promise.all([checksOf(path), may.change(service) && refreshWarning(service, path)]) : [];
   if (!checks)
     return [heading, h("p.verdict", t("This instance is not currently registered.", "该实例当前未注册。")), history];
   const checkTable = table(
@@ -38,7 +38,7 @@ export async function show({ service, id, before }) {
   return [
     heading,
     h("p", badge(stateOf(instance)), reasonOf(instance)),
-    may.change(service) && h("div.row", actions(instance, `api/v1/${path}`, found.details.health.pickable === 1 && isUsable(instance))),
+    may.change(service) && h("div.row", actions(instance, path)),
     h("div.tiles", trafficTiles(figures)),
     hasCalls && h("small", coverageText(figures)),
     (isOutOfUse || !hasCalls) && lastCallNote(lastCall, traffic.since_ms, hasCalls),
@@ -83,14 +83,35 @@ function details(instance) {
   );
 }
 
-function actions({ service, id, incarnation, weight, cause }, path, isLast) {
-  const lastNote = () =>
-    h(
-      "strong.bad",
-      t(` This is the last usable instance of ${service}. If it gets no calls, they will fail.`, `这是 ${service} 的最后一个可用实例。如果它不再接收调用，调用将会失败。`),
-    );
+// The dialogs share this element, so that an open one follows the refreshes of the page.
+const warningNote = h("strong.bad", { "aria-live": "assertive" });
+
+/** Asks the node where the calls would go without an instance, and returns the warning, or "". */
+async function refreshWarning(service, path) {
+  const page = location.hash;
+  const { kind, versions } = await get(`${path}/drain`);
+  const names = versions.join(", ");
+  const warning = {
+    "": "",
+    none: t(` This is the last usable instance of ${service}. If it gets no calls, they will fail.`, `这是 ${service} 的最后一个可用实例。如果它不再接收调用，调用将会失败。`),
+    rejected: t(` Without this instance, all calls go to a rejected version (${names}).`, `没有此实例，所有调用都将发往已拒绝的版本（${names}）。`),
+    unshared: t(` Without this instance, all calls go to a version without a share (${names}).`, `没有此实例，所有调用都将发往没有份额的版本（${names}）。`),
+    canary: t(` Without this instance, all calls go to the canary (${names}).`, `没有此实例，所有调用都将发往金丝雀版本（${names}）。`),
+  }[kind];
+  if (page === location.hash) update(warningNote, warning);
+  return warning;
+}
+
+function actions({ service, id, incarnation, weight, cause }, instancePath) {
+  const path = `api/v1/${instancePath}`;
+  // Other instances may have failed since the last refresh.
+  const unlessNewWarning = (act) => async (form) => {
+    const shown = warningNote.textContent;
+    if (["", shown].includes(await refreshWarning(service, instancePath))) return act(form);
+    throw new Error(t("The other instances have changed. Read the warning, and confirm again.", "其他实例已发生变化。请阅读警告，然后再次确认。"));
+  };
   const action = (label, effect, act, fields = () => []) =>
-    button(label, () => confirm(label, `${service}/${id}`, [effect, isLast && lastNote()], act, ...fields()));
+    button(label, () => confirm(label, `${service}/${id}`, [effect, warningNote], unlessNewWarning(act), ...fields()));
   // Pin the incarnation, so that an action cannot affect a newer process with the same id.
   const incarnationQuery = `?incarnation=${incarnation}`;
   const isDrained = ["maintenance", "maintenance_down"].includes(cause);
@@ -107,7 +128,7 @@ function actions({ service, id, incarnation, weight, cause }, path, isLast) {
         (nodes && ` Watchers on unreachable nodes (${nodes}) are not counted.`),
       `${connections ? `正在摘流，仍有 ${connections} 个连接。` : "已摘流，"}${watchers} 个订阅者中 ${seen} 个已确认。` + (nodes && `不可达节点（${nodes}）上的订阅者未计入。`),
     );
-    return warning ? `${warning} ${outcome}` : outcome;
+    return warning ? t(`${warning} ${outcome}`, `${service} 已没有应当接收调用的健康实例。请启动一个，或恢复流量。${outcome}`) : outcome;
   }
   return [
     isDrained
