@@ -87,6 +87,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "test_nothing_survives_a_killed_command",
     ),
     # The Python API, without the extras too
+    "system/docs/test_registry_page.py": ("test_recommended_way_works_on_a_secured_registry",),
     "system/client/test_page.py": ("test_example_runs_unchanged",),
     "system/processes/test_base_install.py": (
         "test_plain_classes_and_integrations_make_calls",

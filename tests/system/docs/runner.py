@@ -28,7 +28,7 @@ from tests.support.waiting import TIMEOUT_S
 
 BLOCK_TIMEOUT_S = 3 * TIMEOUT_S
 """One block can start a dozen commands, or run the simulator."""
-_WITHOUT_REGISTRY = "docs/registry.md", "docs/other-registries.md"
+_WITHOUT_REGISTRY = ("docs/other-registries.md",)
 """The pages whose commands must find the page's own node at the default address."""
 _FENCE = re.compile(
     r'^```(python|console)(?: title="(test_\w+\.py)")?\n(.*?)^```', re.MULTILINE | re.DOTALL

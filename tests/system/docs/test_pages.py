@@ -18,6 +18,7 @@ ELSEWHERE = {
     "docs/integrations/etcd.md": "tests/system/etcd/test_page.py",
     "docs/integrations/http.md": "tests/system/api/test_rest_docs.py",
     "docs/integrations/python-client.md": "tests/system/client/test_page.py",
+    "docs/registry.md": "tests/system/docs/test_registry_page.py",
     "design/wal-format.md": "tests/unit/consensus/storage/test_wal_format_page.py",
 }
 """The pages that have their own tests, and the files of those tests."""

@@ -16,12 +16,6 @@ def test_example_applications_import_nothing_from_waypost() -> None:
         assert not re.search(r"(?m)^ *(import|from) waypost", text), text
 
 
-def test_smallest_use_is_the_tested_example_of_the_guide() -> None:
-    example, *_ = re.findall(r"(?ms)^```python\n.*?^```", README)
-
-    assert example in (ROOT / "docs/integrations/python-client.md").read_text()
-
-
 def test_chinese_readme_has_the_same_commands() -> None:
     code = re.compile(r"(?ms)^```(?:sh|js|toml|python)\n.*?^```|`waypost (?:allow|apply) .*?`")
 

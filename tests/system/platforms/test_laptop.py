@@ -79,7 +79,7 @@ def test_readme_example_works_unchanged(machine: Machine) -> None:
     [call] = re.findall(r"^waypost (run -- .*)", readme, re.MULTILINE)
     [without_node] = re.findall(r"(?s)# services.toml\n(.*?)\[services.web", readme)
     (machine.directory / "services.toml").write_text(without_node)
-    _, provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
+    *_, provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
     (machine.directory / "orders.py").write_text(provider)
     (machine.directory / "call.py").write_text(consumer)
     programs = [str(Path(sys.executable).parent), sysconfig.get_path("scripts")]
