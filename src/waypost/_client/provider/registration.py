@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
+from warnings import warn
 
 import msgspec
 
@@ -269,18 +270,34 @@ class PendingRegistration:
     """The result of ``Registry.register``. Await it, or use it in ``async with``.
 
     Both forms register the instance and yield a ``Registration``. ``async with`` also deregisters
-    the instance at the end of the block.
+    the instance at the end of the block. Like a coroutine, it emits a ``RuntimeWarning`` if it is
+    never used.
     """
 
     def __init__(self, request: RegistrationRequest) -> None:
         self._request = request
         self._registration: Registration | None = None
+        self._is_used = False
+
+    def __del__(self) -> None:
+        if not self._is_used:
+            warn(
+                "'Registry.register' was never awaited, so nothing was registered. Use "
+                "'await registry.register(...)' or 'async with registry.register(...)'.",
+                RuntimeWarning,
+                stacklevel=2,
+                source=self,
+            )
+
+    def _use(self) -> RegistrationRequest:
+        self._is_used = True
+        return self._request
 
     def __await__(self) -> Generator[object, None, Registration]:
-        return self._request.start().__await__()
+        return self._use().start().__await__()
 
     async def __aenter__(self) -> Registration:
-        self._registration = await self._request.start()
+        self._registration = await self
         return self._registration
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
@@ -291,7 +308,7 @@ class PendingRegistration:
 
 def request_of(pending: PendingRegistration) -> RegistrationRequest:
     """Return the ``RegistrationRequest`` of a pending registration. For internal use only."""
-    return pending._request  # pyright: ignore[reportPrivateUsage]
+    return pending._use()  # pyright: ignore[reportPrivateUsage]
 
 
 class RegistrationRequest:
