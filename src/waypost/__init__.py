@@ -14,8 +14,8 @@ Use ``connect`` with ``async with``, or with a plain ``with`` in blocking code::
 
 ``ServiceRegistry``, ``ServiceProvider`` and ``ServiceConsumer`` offer a simpler, URL-based API.
 
-Each module of ``waypost.integrations`` has a short name, such as ``waypost.httpx``. Type checkers
-understand the short name as an attribute, but need the full name in an ``import`` statement.
+``import waypost`` also provides the integrations, as in ``waypost.httpx.Transport``. Their code is
+in ``waypost.integrations``, and a stub file declares each short name for type checkers.
 
 ``waypost run`` imports this package before pytest does, which would warn without the following
 word: PYTEST_DONT_REWRITE
@@ -273,6 +273,10 @@ sys.meta_path.insert(0, _ImportHook())
 TYPE_CHECKING = False  # Importing typing would slow the start of every program.
 if TYPE_CHECKING:
     from waypost._short_names import *  # noqa: F403  # pyright: ignore[reportMissingModuleSource]
+
+    # Pyright treats a name as private unless it is listed.
+    __all__ += ["aiohttp", "asgi", "celery", "grpc", "gunicorn", "httpx"]  # noqa: F405
+    __all__ += ["httpx2", "otel", "requests", "urllib3", "wsgi"]  # noqa: F405
 else:
 
     def __getattr__(name: str) -> object:

@@ -99,17 +99,48 @@ def test_every_integration_has_a_short_name() -> None:
         import_module("waypost.grpc.nonsense")
 
 
-def test_documented_names_and_imports_exist() -> None:
-    root = ROOT
-    text = "".join(page.read_text() for page in (root / "README.md", *root.glob("docs/**/*.md")))
-    statement = r"^(?:from waypost\S* import [\w, ]+|import waypost\S*)$"
-    imports = re.findall(statement, text, re.MULTILINE)
-    attributes = re.findall(r"\bwaypost(?:\.\w+)+(?=\()", text)
+def documented_uses() -> str:
+    """Return a program with the imports and the called names of all docs, and each short name."""
+    pages = [*ROOT.glob("README*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")]
+    texts = [page.read_text() for page in (*pages, *ROOT.glob("examples/**/*.py"))]
+    for module in ROOT.glob("src/waypost/**/*.py"):  # The examples in docstrings.
+        texts += re.findall(r"::\n\n((?: {4}.*\n|\n)+)", module.read_text())
+    text = "\n".join(texts)
+
+    statement = r"(?:^ *|`)(from waypost\S* import (?:[\w, ]+|\([^)]+\))|import waypost[\w.]*)"
+    imports = set(re.findall(statement, text, re.MULTILINE))
+    attributes = set(re.findall(r"\bwaypost(?:\.\w+)+(?=\()", text))
     assert imports
     assert attributes
-    program = "\n".join(["import waypost, waypost.testing", *set(attributes), *set(imports)])
+    assert not [use for use in imports | attributes if "waypost.integrations" in use]
 
-    subprocess.run([sys.executable, "-c", program], check=True)
+    for name in (*waypost._INTEGRATIONS, "grpc.aio"):
+        for public in import_module(f"waypost.{name}").__all__:
+            attributes.add(f"waypost.{name}.{public}")
+    return "\n".join(["import waypost.testing", *sorted(imports), *sorted(attributes)])
+
+
+def test_documented_names_run_and_pass_the_type_checkers(tmp_path: Path) -> None:
+    (tmp_path / "uses.py").write_text(documented_uses())
+    # In the same file, these imports would declare the attributes, and so hide a missing one.
+    (tmp_path / "imports.py").write_text(
+        "".join(
+            f"from waypost.{name} import {public} as name_{index}_{public}\n"
+            for index, name in enumerate((*waypost._INTEGRATIONS, "grpc.aio"))
+            for public in import_module(f"waypost.{name}").__all__
+        )
+    )
+    (tmp_path / "pyrightconfig.json").write_text('{"reportUnusedExpression": false}')
+    mypy_cache = f"--cache-dir={ROOT / '.mypy_cache' / 'docs'}"
+
+    for arguments in (
+        ["uses.py"],
+        ["imports.py"],
+        # With JSON output, the wrapper of pyright 1.1 does not ask PyPI for a newer version.
+        ["-m", "pyright", "--outputjson", "--pythonpath", sys.executable],
+        ["-m", "mypy", "--strict", mypy_cache, "uses.py", "imports.py"],
+    ):
+        subprocess.run([sys.executable, *arguments], cwd=tmp_path, check=True)
 
 
 def test_unknown_name_raises_attribute_error() -> None:

@@ -1,0 +1,1 @@
+from waypost.integrations.aiohttp import *  # noqa: F403

@@ -1,0 +1,1 @@
+from waypost.integrations.asgi import *  # noqa: F403

@@ -1,0 +1,1 @@
+from waypost.integrations.celery import *  # noqa: F403

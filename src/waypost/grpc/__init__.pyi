@@ -1,0 +1,1 @@
+from waypost.integrations.grpc import *  # noqa: F403

@@ -1,0 +1,1 @@
+from waypost.integrations.grpc.aio import *  # noqa: F403

@@ -1,0 +1,1 @@
+from waypost.integrations.gunicorn import *  # noqa: F403

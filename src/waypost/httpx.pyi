@@ -1,0 +1,1 @@
+from waypost.integrations.httpx import *  # noqa: F403

@@ -1,0 +1,1 @@
+from waypost.integrations.httpx2 import *  # noqa: F403

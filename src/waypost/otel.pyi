@@ -1,0 +1,1 @@
+from waypost.integrations.otel import *  # noqa: F403

@@ -1,0 +1,1 @@
+from waypost.integrations.requests import *  # noqa: F403

@@ -1,0 +1,1 @@
+from waypost.integrations.urllib3 import *  # noqa: F403

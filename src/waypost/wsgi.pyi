@@ -1,0 +1,1 @@
+from waypost.integrations.wsgi import *  # noqa: F403
