@@ -212,4 +212,4 @@ async def _reach(server: str) -> NodeConnection:
             raise
         except Unavailable as error:
             whys[address] = error.message
-    raise unreachable(whys)
+    raise unreachable(whys, registry.advice)

@@ -18,7 +18,7 @@ from waypost._client.link.connection import ClientOrigin, NodeConnection, open_c
 from waypost._decoding import UNDECODABLE
 from waypost._net.host_names import server_names, try_each
 from waypost._protocol.access.addresses import Address, parse_addresses
-from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.access.connection_string import ConnectionString, add_advice
 from waypost._protocol.access.credentials import WARN_OF_END_MS
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.native import admin_wire, wire
@@ -144,6 +144,8 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         )
         return Seen(name, str(address), unready_reason="Authentication failed.", security=(token,))
     except WaypostError as error:
+        if registry is not None and address in registry.addresses:
+            add_advice(error, registry.advice)
         return Seen(name, str(address), unready_reason=error.message)
 
     try:

@@ -198,7 +198,8 @@ class Channel:
             )
         if isinstance(self.refusal, Unauthenticated):
             return type(self.refusal)(self.refusal.message)
-        return unreachable(self._failover.whys)
+        registry = self.identity.registry
+        return unreachable(self._failover.whys, registry.advice if registry else "")
 
     def saw(self, revision: Revision) -> None:
         self.seen = max(self.seen, revision)

@@ -22,14 +22,19 @@ from typing import Final, cast
 
 from waypost._client.link.liveness import Liveness
 from waypost._client.link.login import Login
-from waypost._client.link.node_tls import SlowHandshake, connect_to_node, is_own_operator
+from waypost._client.link.node_tls import (
+    SlowHandshake,
+    WrongRegistry,
+    connect_to_node,
+    is_own_operator,
+)
 from waypost._decoding import UNDECODABLE
 from waypost._installation import __version__
 from waypost._net.host_names import server_names
 from waypost._net.os_errors import failure_reason
 from waypost._os.forks import after_fork
 from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.connection_string import ConnectionString
+from waypost._protocol.access.connection_string import ConnectionString, add_advice
 from waypost._protocol.missing_sites import MissingSites
 from waypost._protocol.native import wire
 from waypost._protocol.native.frames import FrameReader, encode_frame
@@ -563,8 +568,10 @@ async def open_connection(
     except UNDECODABLE as error:
         connection.abort(f"invalid handshake response: {error}")
         raise Unavailable(f"invalid handshake response: {error}") from error
-    except BaseException:
+    except BaseException as error:
         connection.abort("connection attempt aborted")
+        if registry is not None and isinstance(error, Unauthenticated | WrongRegistry):
+            add_advice(error, registry.advice)
         raise
 
     connection.keep_alive()

@@ -26,6 +26,7 @@ import msgspec
 
 from waypost._net.backoff import Backoff
 from waypost._protocol.access.addresses import ADDRESSES_MAX, Address
+from waypost._protocol.access.connection_string import add_advice
 from waypost.errors import Unavailable, with_cause
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
@@ -227,7 +228,7 @@ def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:
     )
 
 
-def unreachable(whys: Mapping[Address, str]) -> Unavailable:
+def unreachable(whys: Mapping[Address, str], advice: str = "") -> Unavailable:
     """Build the error for a registry that did not accept a connection at any address."""
     message = describe_failures("Could not connect to the registry", whys)
 
@@ -236,9 +237,13 @@ def unreachable(whys: Mapping[Address, str]) -> Unavailable:
     if not any(why.endswith(".") for why in whys.values()):
         message = (
             f"{message or 'The registry has not responded yet.'} Check that 'waypost serve' "
-            "is running, and that the address is correct. You can set it in $WAYPOST."
+            "is running, and that the address is correct."
         )
-    return Unavailable(message)
+        advice = advice or "You can set it in $WAYPOST."
+
+    error = Unavailable(message)
+    add_advice(error, advice)
+    return error
 
 
 def _shuffled(addresses: Sequence[Address], random: Callable[[], float]) -> list[Address]:

@@ -24,6 +24,7 @@ from waypost._protocol.access.addresses import ADDRESS_DEFAULT, Address
 from waypost._protocol.access.connection_string import (
     ConnectionString,
     is_static,
+    naming_variable,
     parse_connection_string,
     parse_static,
 )
@@ -95,7 +96,7 @@ def connect_options(
     registers = is_on(REGISTER_VARIABLE)
 
     if is_static(reveal(address)):
-        with clearing_locals():
+        with naming_variable(address), clearing_locals():
             static = parse_static(reveal(address), qualify)
         return ConnectOptions(
             addresses=(),

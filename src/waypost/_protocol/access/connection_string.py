@@ -17,18 +17,22 @@ lists instances instead. Its client never connects to a registry, and serves the
 ``$WAYPOST_OVERRIDE`` has the same syntax, and leaves the other services to the registry.
 """
 
+import os
 import re
-from collections.abc import Callable, Iterable
+import sys
+from collections.abc import Callable, Generator, Iterable
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from waypost._connection_files import read_connection_file
+from waypost._connection_files import ADDRESS_VARIABLE, read_connection_file
 from waypost._os.concealed import clearing_locals, conceal, reveal
-from waypost._protocol.access.addresses import Address, parse_addresses
+from waypost._protocol.access.addresses import ADDRESS_DEFAULT, Address, parse_addresses
 from waypost._protocol.access.credentials import is_random, validate_token, without_misplaced_secret
-from waypost.errors import Invalid, Unavailable, redacted
+from waypost._user_files import read_user_file
+from waypost.errors import Invalid, Unavailable, WaypostError, redacted
 from waypost.model import Instance, validate_instance, validate_namespace
 
 STATIC: Final = "static:"
@@ -46,6 +50,9 @@ _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
 """The part of a generated secret that follows its prefix, such as ``wpt_``."""
 _WITH_NAMESPACE: Final = re.compile(r"(?P<addresses>.*[^/])/(?P<namespace>[\w-]{1,63})")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
+_PATH: Final = re.compile(r"[/~\\]|\.\.?[/\\]|[A-Za-z]:[/\\]|\$\{?\w+\}?/")
+_QUOTES: Final = ("'", '"')
+_UNSET: Final = "Remove-Item Env:WAYPOST" if sys.platform == "win32" else "unset WAYPOST"
 
 
 def is_static(text: str) -> bool:
@@ -97,6 +104,8 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The file with the JWT that the client exchanges for a token, or None."""
     file: Path | None = None
     """The file from which the connection string was loaded, or None if it was passed directly."""
+    advice: str = ""
+    """The end of an error message if the string is the value of ``$WAYPOST``, or else ""."""
 
     def __repr__(self) -> str:
         return f"ConnectionString({','.join(map(str, self.addresses))!r})"
@@ -117,9 +126,10 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         if self.file is None:
             return self
         try:
-            return parse_connection_string(f"@{self.file}")
+            latest = parse_connection_string(f"@{self.file}")
         except Invalid as error:
             raise Unavailable(error.message) from None
+        return msgspec.structs.replace(latest, advice=self.advice)
 
 
 def parse_connection_string(text: str) -> ConnectionString:
@@ -131,12 +141,65 @@ def parse_connection_string(text: str) -> ConnectionString:
     """
     # Keep the token out of the local variables that a traceback may show.
     text = conceal(text)
-    with clearing_locals():
-        return _load(reveal(text).strip())
+    with naming_variable(text) as advice, clearing_locals():
+        return msgspec.structs.replace(_load(reveal(text).strip()), advice=advice)
+
+
+@contextmanager
+def naming_variable(text: str) -> Generator[str]:
+    """Yield the advice for a concealed address, and add it to the errors of the block."""
+    advice = _advice_for(reveal(text).strip())
+    try:
+        yield advice
+    except WaypostError as error:
+        add_advice(error, advice)
+        raise
+
+
+def _advice_for(text: str) -> str:
+    # Commands and hooks pass the variable's value as an argument, so only a comparison finds it.
+    if not text or text != os.environ.get(ADDRESS_VARIABLE, "").strip():
+        return ""
+
+    advice = (
+        f"The address comes from $WAYPOST. Correct the variable, or run '{_UNSET}' to use "
+        f"{ADDRESS_DEFAULT}."
+    )
+    is_bare_name = re.fullmatch(r"\w[\w./-]*", text) is not None
+    return f"{advice} For a file, set WAYPOST=@FILE." if is_bare_name else advice
+
+
+def add_advice(error: WaypostError, advice: str) -> None:
+    """Append a connection string's advice to an error, unless the error already has it."""
+    if advice not in error.message:
+        error.message = f"{error.message.removesuffix('.')}. {advice}"
+        error.args = (error.message,)
+
+
+def _is_file_name(text: str) -> bool:
+    """Return True if an address is a path, or the name of a file that has credentials."""
+    if _PATH.match(text):
+        return True
+
+    # A host may have the name of an unrelated file, so the content decides.
+    try:
+        content = read_user_file(text).strip() if Path(text).is_file() else ""
+    except OSError:
+        return False
+    is_one_word = len(content.split()) == 1
+    return is_one_word and (content.startswith((_VARIABLE, _JWT)) or may_have_token(content))
 
 
 def _load(text: str) -> ConnectionString:
+    if text.startswith(_QUOTES) or text.endswith(_QUOTES):
+        raise Invalid("The address includes quotation marks. Remove them.", field="address")
     if not text.startswith("@"):
+        if _is_file_name(text):
+            raise Invalid(
+                "The address is the path of a file. Put '@' before the full path, as in "
+                "WAYPOST=@$HOME/orders.token.",
+                field="address",
+            )
         return _parse(text.removeprefix(_VARIABLE))
 
     file = Path(text[1:])
@@ -150,10 +213,10 @@ def _load(text: str) -> ConnectionString:
                 "This process has lost the private file of 'waypost run'. Save the token in a file "
                 "that it can read, and set WAYPOST=@FILE."
             )
-        raise Invalid(
-            f"The file {without_misplaced_secret(str(file))} cannot be read ({why}). {fix}",
-            field="address",
-        ) from None
+        elif "~" in file.parts:
+            fix = "A shell does not expand '~' after '@'. Write $HOME or the full path instead."
+        shown = without_misplaced_secret(redacted(str(file)))
+        raise Invalid(f"The file {shown} cannot be read ({why}). {fix}", field="address") from None
     return msgspec.structs.replace(parsed, file=file)
 
 
@@ -173,10 +236,13 @@ def without_token(text: str) -> str:
         return without_misplaced_secret(redacted(text))
 
     after_credential = text.rpartition("@")[2]
-    addresses = after_credential.partition("#")[0].split(",")
+    addresses = after_credential.partition("#")[0]
     # A user-supplied token may have been written in the place of an address.
-    shown = ["..." if is_random(address) else address for address in addresses]
-    return redacted(",".join(shown))
+    return redacted(re.sub(r"[^\s,/='\"]+", _hidden_if_random, addresses))
+
+
+def _hidden_if_random(word: re.Match[str]) -> str:
+    return "..." if is_random(word[0]) else word[0]
 
 
 def may_have_token(text: str) -> bool:
