@@ -28,16 +28,53 @@ function set(element, name, value) {
   else element.setAttribute(name, value);
 }
 
+/** Returns what the controls in a link, row or line act on, or nothing for any other node. */
+function subjectsOf(node) {
+  if (!node.matches?.("a, tbody > tr, li, p")) return [];
+  const links = node.matches("a") ? [node] : [...node.querySelectorAll("a")];
+  if (links.length) return links.map((each) => each.getAttribute("href"));
+  return node.cells && node.querySelector("button") ? [node.cells[0].textContent] : [];
+}
+
+// The ways to recognize a node that has moved, best first. A row's later links may come and go.
+const KEYS = [
+  (node) => subjectsOf(node).join(" "),
+  (node) => subjectsOf(node)[0],
+  (node) => node.nodeName === "SECTION" && node.querySelector("h2")?.firstChild?.data,
+];
+
+/** Returns the present node, if any, that can become each wanted one. A node never gets another subject. */
+function partnersOf(wanted, present) {
+  const [partners, unused] = [[], new Set(present)];
+  const pair = (at, node) => {
+    if (node?.nodeName === wanted[at].nodeName && unused.delete(node)) partners[at] = node;
+  };
+  for (const keyOf of KEYS) {
+    const byKey = Map.groupBy(unused, keyOf);
+    wanted.forEach((node, at) => {
+      const key = !partners[at] && keyOf(node);
+      if (key) pair(at, byKey.get(key)?.shift());
+    });
+  }
+  present.slice(0, wanted.length).forEach((node, at) => {
+    if (!partners[at] && !subjectsOf(node).length) pair(at, node);
+  });
+  return [partners, unused];
+}
+
 export function update(parent, ...children) {
   const wanted = nodes(children).map((each) => (each instanceof Node ? each : new Text(each)));
+  const [partners, unused] = partnersOf(wanted, [...parent.childNodes]);
+  for (const node of unused) node.remove();
+  let next = parent.firstChild;
   wanted.forEach((node, at) => {
-    const present = parent.childNodes[at];
-    if (!present) parent.append(node);
-    else if (present.nodeName !== node.nodeName) present.replaceWith(node);
-    else if (!(node instanceof Text)) makeAlike(present, node);
-    else if (present.data !== node.data) present.data = node.data;
+    const present = partners[at];
+    // Moving a node would end its focus, so its siblings move around it.
+    if (present === next || present?.contains(document.activeElement)) next = present.nextSibling;
+    else parent.insertBefore(present ?? node, next);
+    if (present instanceof Element) makeAlike(present, node);
+    else if (present && present.data !== node.data) present.data = node.data;
   });
-  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
 }
 
 function makeAlike(present, node) {
