@@ -6,7 +6,8 @@ send after a preflight that this API never grants. And the browser's ``Sec-Fetch
 ``Origin`` header must name this origin, because SameSite does not tell ports and subdomains apart.
 
 The value of the console's header is the session's page key. The page keeps it in its storage,
-which, unlike a cookie, belongs to one port.
+which, unlike a cookie, belongs to one port. The cookie's name depends on that key, so each port has
+its own session.
 """
 
 import re
@@ -109,7 +110,7 @@ async def log_in(call: Call, body: LoginBody) -> Response:
     cookie = features.logins.begin(principal.identity.name, principal.sha256, page_key)
     request.client.info.note("console-log-in", request.client.address)
     view = _view(features, request, principal, features.logins.find(cookie, page_key))
-    return _response(view, _set_cookie(features.logins, cookie))
+    return _response(view, _set_cookie(features.logins, request, cookie))
 
 
 async def log_out(call: Call) -> Response:
@@ -122,10 +123,10 @@ async def log_out(call: Call) -> Response:
     except WaypostError as error:
         # Remove the cookie anyway, because the user may be leaving a shared computer.
         response = error_response(error)
-        response.headers.append(_set_cookie(logins, ""))
+        response.headers.append(_set_cookie(logins, call.request, ""))
         return response
 
-    return _response(Done(revision), _set_cookie(logins, ""))
+    return _response(Done(revision), _set_cookie(logins, call.request, ""))
 
 
 def failed(request: Request, error: WaypostError) -> WaypostError:
@@ -237,9 +238,11 @@ def _mistake_in(text: str) -> str:
     return ""
 
 
-def _cookie_name(logins: Logins) -> str:
-    # Registries on different ports or proxy paths of one host must not replace each other's cookie.
-    return f"__Host-waypost-{logins.cluster[:8]}"
+def _cookie_name(logins: Logins, request: Request) -> str:
+    # The consoles of one host share their cookies. The page key tells their ports apart, even
+    # through a tunnel or a proxy, and the cluster tells the paths of one port apart.
+    console = f"{logins.cluster} {request.headers.get(CONSOLE_HEADER, '')}"
+    return f"__Host-waypost-{sha256_of(console).hex()[:16]}"
 
 
 def _login_of(logins: Logins, request: Request) -> Login | None:
@@ -255,7 +258,7 @@ def _cookie_of(logins: Logins, request: Request) -> str:
     # Parse the header by hand, because ``http.cookies`` drops every cookie if another application
     # on the host has set an unusual one. Split only at ";" and strip only spaces. A more lenient
     # parser would let a subdomain imitate a ``__Host-`` cookie, which only this host can set.
-    prefix = _cookie_name(logins) + "="
+    prefix = _cookie_name(logins, request) + "="
     for pair in request.headers.get("cookie", "").split(";"):
         cookie = pair.strip(" ")
         if cookie.startswith(prefix):
@@ -263,10 +266,10 @@ def _cookie_of(logins: Logins, request: Request) -> str:
     return ""
 
 
-def _set_cookie(logins: Logins, text: str) -> Header:
+def _set_cookie(logins: Logins, request: Request, text: str) -> Header:
     """Return the header that stores a session's text, or removes the cookie if ``text`` is ""."""
     attributes = f"Max-Age={SESSION_S if text else 0}; Path=/; Secure; HttpOnly; SameSite=Strict"
-    return b"set-cookie", f"{_cookie_name(logins)}={text}; {attributes}".encode()
+    return b"set-cookie", f"{_cookie_name(logins, request)}={text}; {attributes}".encode()
 
 
 def _response(body: msgspec.Struct, *headers: Header) -> BufferedResponse:

@@ -104,11 +104,15 @@ async def test_cookie_of_another_subdomain_cannot_pose_as_the_session(
 
 async def test_cookie_needs_the_page_key_of_its_login(server: LocalServer) -> None:
     page = {"X-Waypost-Console": "4711"}
-    cookie = await attempt(server, await allow(server, "ann", admin=True), 200, page)
+    token = await allow(server, "ann", admin=True)
+    cookie = await attempt(server, token, 200, page)
 
     for other in (b"1", b"proxy", b"47110", b"", b"\xff"):
         headers = {b"X-Waypost-Console": other, b"Cookie": cookie.encode()}
         await server.request("/api/v1/audit", 401, headers=headers)
+    other_name = (await attempt(server, token, 200, CONSOLE)).partition("=")[0]
+    renamed = f"{other_name}={cookie.partition('=')[2]}"
+    await server.request("/api/v1/audit", 401, headers=CONSOLE | {"Cookie": renamed})
     await server.request("/api/v1/audit", headers=page | {"Cookie": cookie})
 
 
