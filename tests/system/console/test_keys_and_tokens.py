@@ -127,6 +127,41 @@ def test_edit_keeps_every_other_byte_or_is_refused(registry: Registry, page: Pag
     assert registry.send("GET", "v1/kv/edit/raced.txt?raw").content == b"theirs"
 
 
+def test_dialog_reads_a_changed_key_again_and_keeps_the_text(
+    registry: Registry, page: Page
+) -> None:
+    path = "v1/kv/race/a"
+    registry.open(page, "keys?prefix=race/")
+    dialog = page.locator("dialog")
+
+    def overrule(action: str, refusal: str, theirs: str) -> None:
+        press(dialog, action)
+        expect(dialog.get_by_role("alert")).to_contain_text(refusal)
+        press(dialog, "Read the key again")
+        expect(dialog).to_contain_text(theirs)
+        press(dialog, action)
+        expect(dialog).to_be_hidden()
+
+    press(page.locator("main"), "New key")
+    dialog.locator("input").fill("race/a")
+    dialog.locator("textarea").fill("first")
+    registry.send("PUT", path, content=b"theirs")
+    overrule("Save", "already exists", "theirs")
+    assert registry.send("GET", f"{path}?raw").text == "first"
+
+    for method, theirs in ("PUT", "theirs"), ("DELETE", "has been deleted"):
+        press(row(page, "race/a"), "Edit")
+        dialog.locator("textarea").fill(f"after {method}")
+        registry.send(method, path, content=b"theirs")
+        overrule("Save", "has changed", theirs)
+        assert registry.send("GET", f"{path}?raw").text == f"after {method}"
+
+    press(row(page, "race/a"), "Delete")
+    registry.send("PUT", path, content=b"theirs")
+    overrule("Delete", "has changed", "theirs")
+    expect(row(page, "race/a")).to_have_count(0)
+
+
 def test_reader_sees_a_whole_value_and_who_holds_its_lock(registry: Registry, page: Page) -> None:
     worker = registry.allow("billing", "--keys", "jobs/")
     value = "0123456789" * 2000

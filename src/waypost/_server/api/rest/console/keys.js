@@ -1,7 +1,7 @@
 // The key-value page, which lists and edits keys and shows their lock holders.
 
 import { ALL_NAMESPACES, get, keyNamespace, may, NO_NAMESPACE, namespace, send } from "./api.js";
-import { h } from "./dom.js";
+import { h, update } from "./dom.js";
 import { button, confirm, cursorPager, field, PAGE_SIZE, table } from "./parts.js";
 import { bytesText, t } from "./words.js";
 
@@ -12,7 +12,8 @@ const PREVIEW_CHARS = 200;
 
 // An empty namespace would select that of the token.
 const selector = (target) => target.namespace || NO_NAMESPACE;
-const change = (target, body) => send("POST", `api/v1/keys?namespace=${encodeURIComponent(selector(target))}`, body);
+const read = async (target) => (await get("keys", { namespace: selector(target), key: target.key })).keys[0];
+const deletedText = () => t("This key has been deleted.", "此键已被删除。");
 
 function nameOf({ key, namespace: name }) {
   return name ? t(`${key} in the namespace ${name}`, `${key}（命名空间 ${name}）`) : t(`${key} without a namespace`, `${key}（无命名空间）`);
@@ -87,14 +88,58 @@ function emptyText(prefix, after) {
 
 const valueField = (value) => h("label", t("Value", "值"), h("textarea", { name: "value", rows: 6 }, value));
 
+/**
+ * Returns a function that writes a key unless it differs from the one that the user has seen, and an
+ * element for the dialog. After a conflict, that element lets the user read the key again.
+ */
+function guardedWrite(seen) {
+  const panel = h("div.stack");
+  const offer = (target, ...content) =>
+    update(panel, h("div.row", button(t("Read the key again", "重新读取此键"), () => readAgain(target))), content);
+  async function readAgain(target) {
+    const problem = panel.parentNode.querySelector("[role=alert]");
+    try {
+      const now = await read(target);
+      seen = now ?? { ...target, revision: 0 };
+      const label = now?.value === null ? t("Current value in Base64", "当前值（Base64）") : t("Current value", "当前值");
+      offer(
+        target,
+        now ? wholeValue(now.value ?? now.base64, label, 6) : h("p", deletedText()),
+        now?.locked_by && h("p.warn", lockText(now)),
+      );
+      update(problem);
+    } catch (error) {
+      update(problem, error.message);
+    }
+  }
+  async function write(value, key = seen.key) {
+    const [target, revision] = [{ key, namespace: seen.namespace }, key === seen.key ? seen.revision : 0];
+    if (value === null && !revision) return deletedText();
+    try {
+      return await send("POST", `api/v1/keys?namespace=${encodeURIComponent(selector(target))}`, { key, value, revision });
+    } catch (error) {
+      if (error.status !== 409 || ((await read(target))?.revision ?? 0) === revision) throw error;
+      offer(target);
+      throw new Error(
+        revision
+          ? t("The key has changed since it was read. Read it again, and then retry.", "此键在读取之后已被改动。请重新读取，然后再试。")
+          : t("The key already exists. Choose another name, or read it before you replace it.", "此键已存在。请换一个名称，或先读取再覆盖。"),
+      );
+    }
+  }
+  return [write, panel];
+}
+
 function create(home, prefix) {
+  const [write, panel] = guardedWrite(home);
   confirm(
     t("Save", "保存"),
     nameOf({ ...home, key: t("a new key", "新键") }),
     t("Watchers receive the value immediately. Saving fails if the key exists.", "订阅者会立即收到此值。如果此键已存在，则不会保存。"),
-    ({ key, value }) => change(home, { key, value: value.replaceAll("\r\n", "\n"), revision: 0 }),
+    ({ key, value }) => write(value.replaceAll("\r\n", "\n"), key),
     h("label", t("Key", "键"), h("input", { name: "key", value: prefix, required: true })),
     valueField(""),
+    panel,
   );
 }
 
@@ -102,9 +147,9 @@ function create(home, prefix) {
 async function open(listed, mayWrite) {
   const page = location.hash;
   let whole;
-  let problem = t("This key has been deleted.", "此键已被删除。");
+  let problem = deletedText();
   try {
-    [whole] = (await get("keys", { namespace: selector(listed), key: listed.key })).keys;
+    whole = await read(listed);
   } catch (error) {
     problem = error.message;
   }
@@ -127,7 +172,7 @@ async function open(listed, mayWrite) {
   return view(whole, h("p", note), wholeValue(whole.value));
 }
 
-const wholeValue = (text) => h("label", t("Value", "值"), h("textarea", { readonly: true, rows: 12 }, text));
+const wholeValue = (text, label = t("Value", "值"), rows = 12) => h("label", label, h("textarea", { readonly: true, rows }, text));
 
 function view(target, ...content) {
   const dialog = document.querySelector("dialog");
@@ -137,7 +182,7 @@ function view(target, ...content) {
 }
 
 function edit(target, lineEnding) {
-  const { key, revision } = target;
+  const [write, panel] = guardedWrite(target);
   confirm(
     t("Save", "保存"),
     nameOf(target),
@@ -145,18 +190,22 @@ function edit(target, lineEnding) {
       "Watchers receive the new value immediately. Saving fails if the key has changed since it was loaded.",
       "订阅者会立即收到新值。如果期间已有人改动此键，则不会保存。",
     ),
-    ({ value }) => change(target, { key, value: value.replace(/\r?\n/g, lineEnding), revision }),
+    ({ value }) => write(value.replace(/\r?\n/g, lineEnding)),
     target.locked_by && h("p.warn", lockText(target)),
     valueField(target.value),
+    panel,
   );
 }
 
 function remove(target) {
+  const [write, panel] = guardedWrite(target);
   const effect = t("The key and any lock on it will be permanently deleted.", "它的值和锁都将被永久删除。");
   confirm(
     t("Delete", "删除"),
     nameOf(target),
     [effect, target.locked_by && h("strong", t(` It is ${lockText(target)}.`, `此键${lockText(target)}。`))],
-    () => change(target, { key: target.key, value: null, revision: target.revision }),
+    () => write(null),
   );
+  // As a field, the panel would take the initial focus from the button.
+  document.querySelector("dialog [role=alert]").before(panel);
 }
