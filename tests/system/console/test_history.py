@@ -71,6 +71,19 @@ def test_instance_filter_needs_no_service_and_ignores_spaces(console: Console) -
     expect(page.locator("tbody tr")).to_have_count(1)
 
 
+def test_chinese_sentence_does_not_continue_in_english(console: Console) -> None:
+    console.write(registration("zh", "z1", version="1"))
+    failing = replace(registration("zh", "z1", version="2"), health="critical", why="disk full")
+    console.write(failing)
+    page = console.open(f"{console.url}#/history?service=zh")
+
+    page.get_by_role("button", name="中文").click()
+
+    newest = page.locator("tbody tr").first
+    expect(newest).to_contain_text("版本 1 → 2")
+    assert "disk full" in newest.inner_text().splitlines()
+
+
 def test_newer_returns_to_the_previous_page_after_a_reload(console: Console) -> None:
     console.write(*(registration("paged", f"p{number}") for number in range(100)))
     page = console.open(f"{console.url}#/history?service=paged")

@@ -133,6 +133,48 @@ def test_login_and_logout_apply_to_every_node(cluster: Secured, page: Page) -> N
     )
 
 
+def test_each_port_of_a_host_keeps_its_own_session(cluster: Secured, page: Page) -> None:
+    log_in(page, cluster.url("a") + "#/keys", cluster.admin)
+    page.get_by_role("button", name="New key").click()
+    page.get_by_label("Key", exact=True).fill("draft")
+
+    other = page.context.new_page()
+    log_in(other, cluster.url("b"), cluster.allow("tim", "--viewer"))
+    page.get_by_role("button", name="Save").click()
+    expect(page.get_by_role("row", name="draft")).to_be_visible()
+    other.reload()
+    other.get_by_role("button", name="Log out (tim)").click()
+    expect(other.locator("main")).to_contain_text("You have logged out")
+
+    page.reload()
+    expect(page.get_by_role("button", name="Log out (ann)")).to_be_visible()
+
+
+def test_login_page_is_in_chinese(cluster: Secured, page: Page) -> None:
+    token = cluster.allow("li", "--viewer")
+    page.goto(cluster.url("a"))
+    page.get_by_role("button", name="中文").click()
+    field, main = page.get_by_label("令牌或连接字符串"), page.locator("main")
+    for text, refusal in {
+        "wrong": "令牌无效",
+        token.partition("@")[0][:-3]: "令牌不完整",
+        "WAYPOST=@token": "指向一个文件",
+        "jwt:/run/jwt@127.0.0.1:1": "使用 JWT 文件登录",
+        "WAYPOST=": "文本中没有令牌",
+        "waypost allow li": "既不是令牌",
+        "127.0.0.1:1": "只有地址",
+    }.items():
+        field.fill(text)
+        field.press("Enter")
+        expect(main.get_by_role("alert")).to_contain_text(refusal)
+
+    field.fill(token)
+    field.press("Enter")
+    expect(page.get_by_role("button", name="退出登录")).to_be_visible()
+    cluster.run("rotate", "li", "--old", "1s")
+    expect(main).to_contain_text("令牌已过期")
+
+
 def test_session_follows_grants_and_ends_on_revocation(cluster: Secured, page: Page) -> None:
     log_in(page, cluster.url("b") + "#/access", cluster.allow("bob", "--viewer"))
     expect(page.locator("main")).to_contain_text("view everything")

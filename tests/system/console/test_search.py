@@ -79,6 +79,21 @@ def test_overview_trims_its_filters_and_keeps_its_page(node: Server, page: Page)
     expect(services.locator("tbody tr")).to_have_count(10)
 
 
+def test_filters_ignore_case_and_totals_say_so(node: Server, page: Page) -> None:
+    page.goto(f"http://{node.http_address}/#/overview")
+    main = page.locator("main")
+    expect(main).to_contain_text("of 60 have")
+    expect(main).not_to_contain_text("filtered")
+    main.get_by_label("Tag").fill("BLUE")
+    main.get_by_label("Name").fill("WEB-0")
+    expect(main.locator(".tile").first).to_contain_text("Services down (filtered)0of 10 have")
+
+    page.goto(f"http://{node.http_address}/#/service?service=web-07&tag=green")
+    expect(main).to_contain_text("Instances (0 of 1, filtered)")
+    main.get_by_label("Tag").fill("Blue")
+    expect(main.locator(".instances a.id")).to_have_text(["id-7"])
+
+
 def test_list_command_searches_too(node: Server) -> None:
     command = [sys.executable, "-m", "waypost", "list", "matches", "BLUE", "--limit", "2", "--json"]
     printed = subprocess.check_output(

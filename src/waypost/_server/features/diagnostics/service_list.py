@@ -9,6 +9,7 @@ import msgspec
 
 from waypost._protocol.native.diagnostics import Failure, ServiceHealth
 from waypost._protocol.reports.traffic import Level
+from waypost._server.catalog.rows import unpack
 from waypost._server.features.diagnostics.explanations import (
     FAILING,
     explain_dependencies,
@@ -26,7 +27,7 @@ from waypost._server.runtime.chunking import (
     list_cooperatively,
     sorted_cooperatively,
 )
-from waypost.model import Query, Revision
+from waypost.model import Instance, Query, Revision
 
 
 def has_bad_calls(service: ServiceHealth) -> bool:
@@ -264,7 +265,6 @@ class ServiceList:
     async def _matching(self, names: list[str], query: Query) -> list[str]:
         """Return the services with an instance that matches ``query``, and replace the cache."""
         catalog = self._node.catalog
-        select_rows = self._node.observers.responses.select_rows
         before = self._matches.copy() if self._query == query else {}
         known: dict[str, _Match] = {}
 
@@ -273,7 +273,7 @@ class ServiceList:
             revision = catalog.service_revision(name)
             tested_at, matches = before.get(name, _UNTESTED)
             if tested_at != revision:
-                matches = bool(await select_rows(name, query))
+                matches = await self._has_match(name, query)
             known[name] = _Match(revision, matches)
             if matches:
                 matching.append(name)
@@ -283,3 +283,21 @@ class ServiceList:
         self._matches.clear()
         self._matches.update(known)
         return matching
+
+    async def _has_match(self, name: str, query: Query) -> bool:
+        """Like the search, this ignores the case of tags, zones and metadata, which people type."""
+        wanted = _labels_of(query)
+        exact = Query(health=query.health, version=query.version)
+        rows = await self._node.observers.responses.select_rows(name, exact)
+        async for row in cooperatively(rows):
+            if wanted <= _labels_of(unpack(row).instance):
+                return True
+        return False
+
+
+def _labels_of(subject: Query | Instance) -> set[tuple[str, str]]:
+    pairs = [("tag", tag) for tag in subject.tags]
+    pairs += [(f"meta.{key}", value) for key, value in subject.meta.items()]
+    if subject.zone:
+        pairs.append(("zone", subject.zone))
+    return {(name.lower(), value.lower()) for name, value in pairs}

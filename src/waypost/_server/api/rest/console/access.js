@@ -3,7 +3,7 @@
 import { get, session } from "./api.js";
 import { h } from "./dom.js";
 import { card, cursorPager, PAGE_SIZE, paged, table, time } from "./parts.js";
-import { t, timeText } from "./words.js";
+import { t, timeText, withOriginal } from "./words.js";
 
 export const title = () => t("Tokens and audit", "令牌与审计");
 export const EVERY_MS = 3000;
@@ -66,9 +66,9 @@ export async function show({ skipped }, { status }) {
   const deed = ({ what, refused, ...fields }) =>
     h(
       "div",
-      h("strong", what),
+      h("strong", h("code", what)),
       " ",
-      refused ? h("span.bad", `${t("refused", "被拒绝")} (${refused})`) : t("done", "已完成"),
+      refused ? h("span.bad", withOriginal(t("refused", "被拒绝"), t(`(${refused})`, refused))) : t("done", "已完成"),
       h("small", JSON.stringify(fields).slice(1, -1).replaceAll('"', "").replaceAll(",", ", ")),
     );
   const line = (each) => [

@@ -4,7 +4,7 @@ import { get, namespace, NO_NAMESPACE } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, cursorPager, field, instanceLink, paged, reasonOf, serviceLink, table, time } from "./parts.js";
 import { phaseOf, splitText, witnessTexts } from "./split.js";
-import { stateWord, t } from "./words.js";
+import { stateWord, t, withOriginal } from "./words.js";
 
 export const title = () => t("History", "历史");
 
@@ -86,17 +86,19 @@ export function changeTable(changes, showsService = true) {
   );
 }
 
+const FIELDS = { version: "版本", weight: "权重", host: "主机", port: "端口", zone: "可用区", node: "所在机器", tags: "标签", incarnation: "进程代次", ports: "其他端口", meta: "元数据" };
+const fieldText = (name) => t(name, name.replace(/^(\w+)\.?/, (all, first) => (FIELDS[first] ? `${FIELDS[first]} ` : all)).trim());
+
 function reasons({ kind, instance, differences }) {
   const short = (value) => (value.length > 100 ? `${value.slice(0, 100)}…` : value || "–");
   const text = ({ field, old, new: value }) =>
-    field === "health" ? t(`was ${old}`, `原为${stateWord(old)}`) : `${field} ${short(old)} → ${short(value)}`;
+    field === "health" ? t(`was ${old}`, `原为${stateWord(old)}`) : `${fieldText(field)} ${short(old)} → ${short(value)}`;
   const version = instance.version && t(` with version ${instance.version}`, `，版本 ${instance.version}`);
-  return [
+  const own = [
     kind === "up" && `${t("registered at", "注册于")} ${addressOf(instance)}${version}`,
     ...(differences ?? []).map(text),
-    kind === "down" ? instance.why : reasonOf(instance),
+    kind !== "down" && reasonOf({ ...instance, why: "" }),
     kind === "changed" && !differences && t("its earlier state is unknown", "此前的状态未知"),
-  ]
-    .filter(Boolean)
-    .join("; ");
+  ];
+  return withOriginal(own.filter(Boolean).join(t("; ", "；")), instance.why, "; ");
 }

@@ -3,13 +3,32 @@
 
 import { send, session } from "./api.js";
 import { h, update } from "./dom.js";
-import { t, timeText } from "./words.js";
+import { isChinese, t, timeText } from "./words.js";
 
 const PATH = "api/v1/session";
 // An idle view sends no request that could fail, so the session is also polled.
 const CHECK_MS = 3000;
 const read = () => send("GET", PATH, null, CHECK_MS);
 const isLockedOut = ({ mode, name }) => mode === "enforced" && !name;
+
+const WHAT_TO_PASTE = "请粘贴 waypost allow 输出的那一行，或只粘贴其中的令牌。";
+// The node's refusals are in English, and share one code.
+const REFUSALS = [
+  [/^The token is unknown/, "令牌无效：它已被吊销或替换，或属于另一个注册中心。请管理员用 waypost rotate 或 waypost allow 创建新令牌。"],
+  [/^The token is incomplete/, "令牌不完整或有误。请重新复制。"],
+  [/ has expired\. .*JWT/, "令牌已过期。请用有效的 JWT 重新登录。"],
+  [/ has expired\./, "令牌已过期。请管理员用 waypost rotate 创建新令牌。"],
+  [/^This text names a file/, "这段文本指向一个文件，而控制台无法读取文件。请粘贴该文件的内容，或在终端执行这一行后运行 waypost ui。"],
+  [/^This connection string logs in with a JWT/, "此连接字符串使用 JWT 文件登录，而控制台无法读取文件。请将它设为 $WAYPOST 后运行 waypost ui，或粘贴 waypost allow 给出的令牌。"],
+  [/^The text has no token/, `这段文本中没有令牌。${WHAT_TO_PASTE}`],
+  [/^The text is neither/, `这段文本既不是令牌，也不是连接字符串。${WHAT_TO_PASTE}`],
+  [/^The text has an address/, `这段文本只有地址，没有令牌。${WHAT_TO_PASTE}`],
+  [/^This registry is not secured/, "此注册中心未开启保护，因此无需登录。请先运行 waypost secure。"],
+  [/^Logging in from another machine/, "从其他机器登录需要 HTTPS。请使用节点的 HTTPS 端口。如果由代理提供 HTTPS，请让它设置 X-Forwarded-Proto，并用 --proxy-from 启动节点。"],
+  [/^Only the console on a node's own port/, "只有节点自身端口上的控制台才能登录。使用 waypost ui 时，请将 $WAYPOST 设为带有效令牌的连接字符串，然后重新运行。"],
+  [/^This link is for another browser/, "此链接属于另一个浏览器。请重新运行 waypost ui。"],
+];
+const translated = (message) => (isChinese() && REFUSALS.find(([pattern]) => pattern.test(message))?.[1]) || message;
 
 /** Resolves when the user may see the console, showing the login page until then if necessary. */
 export async function logIn() {
@@ -23,7 +42,7 @@ export async function logIn() {
     if (error.status === 401) Object.assign(session, { mode: "enforced", login_refusal: error.message });
   }
   if (isLockedOut(session) || (isWanted && session.mode !== "open" && !session.ends_ms)) {
-    await showPage([notice, session.why_ended].filter(Boolean).join(" "));
+    await showPage([notice, translated(session.why_ended)].filter(Boolean).join(" "));
   }
   session.check = check;
   setInterval(check, CHECK_MS);
@@ -65,7 +84,7 @@ async function logOut() {
     const until = timeText(session.ends_ms);
     const warning = t(
       `The cluster could not record the logout, so the session stays valid until ${until}. ${error.message}`,
-      `集群未能记录此次退出，该会话在 ${until} 之前仍然有效。${error.message}`,
+      `集群未能记录此次退出，该会话在 ${until} 之前仍然有效。\n${error.message}`,
     );
     // The login page cannot show this, because the browser keeps its session if no node responded.
     if (error.status !== 401) alert(warning);
@@ -90,7 +109,11 @@ async function showPage(notice) {
   root.lang = t("en", "zh-CN");
   if (localStorage.waypostTheme) root.dataset.theme = localStorage.waypostTheme;
   document.title = `${title} · Waypost`;
-  update(header, h("strong", "Waypost"));
+  const switchLanguage = () => {
+    localStorage.waypostLanguage = t("zh", "en");
+    restart("");
+  };
+  update(header, h("strong", "Waypost"), h("button", { type: "button", onclick: switchLanguage }, t("中文", "English")));
   let timer = 0;
   await new Promise((resolve) => {
     async function proceed() {
@@ -133,7 +156,7 @@ function form(proceed) {
       );
       update(problem, advice);
     } catch (error) {
-      update(problem, error.message);
+      update(problem, translated(error.message));
     }
   }
   return h(
@@ -148,7 +171,7 @@ function form(proceed) {
 
 /** Explains why there is no form. A token that is typed into a plain HTTP page could be intercepted. */
 function refusal() {
-  if (isSecureContext) return h("p", session.login_refusal);
+  if (isSecureContext) return h("p", translated(session.login_refusal));
   const secure = `https://${location.hostname}:${session.https_port}/${location.hash}`;
   return [
     h(

@@ -39,6 +39,8 @@ export async function show(place) {
   const none = now.status.services
     ? t("No matching services.", "没有符合条件的服务。")
     : t("No services are registered yet. Try: ", "还没有服务注册。试试：") + "waypost register web --port 8000";
+  const { health, ...labels } = conditions(place);
+  const isFiltered = name || health !== "any" || Object.values(labels).some(Boolean);
   const headings = [
     { text: t("Service", "服务"), kind: "name", order: "name" },
     { text: t("Health", "健康状态"), kind: "number", order: "" },
@@ -52,7 +54,7 @@ export async function show(place) {
     session.isDemo && welcome(),
     problemList(now.status.problems, now.status),
     // A single node has no consensus to report, and the banner shows if it rejects writes.
-    h("div.tiles.brief", tiles(now), now.status.members.length !== 1 && writeTiles(now)),
+    h("div.tiles.brief", tiles(now, isFiltered ? t(" (filtered)", "（已筛选）") : ""), now.status.members.length !== 1 && writeTiles(now)),
     h(
       "section.services",
       h("div.row.filters", h("h2", t("Services", "服务")), field("name", t("Name", "名称")), filters()),
@@ -92,21 +94,21 @@ function welcome() {
   );
 }
 
-const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }) => [
+const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }, scope) => [
   tile(
-    t("Services down", "不可用的服务"),
+    t("Services down", "不可用的服务") + scope,
     down,
     t(`of ${matching} have no usable instance`, `共 ${matching} 个服务`),
     down ? "bad" : "good",
   ),
   tile(
-    t("Services degraded", "部分可用的服务"),
+    t("Services degraded", "部分可用的服务") + scope,
     degraded,
     t("lack instances, or fail their calls", "实例不足或调用失败"),
     degraded ? "warn" : "good",
   ),
   tile(
-    t("Services with bad calls", "调用异常的服务"),
+    t("Services with bad calls", "调用异常的服务") + scope,
     with_bad_calls ?? "–",
     without_reports
       ? t(`${without_reports} without reports`, `${without_reports} 个服务没有上报`)

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { card, paged, table, time } from "./parts.js";
-import { stateWord, t } from "./words.js";
+import { stateWord, t, withOriginal } from "./words.js";
 
 const TONES = {
   running: "good",
@@ -53,7 +53,7 @@ function workerNote(replicas, ended) {
   const newest = replicas.at(-1);
   const since = replicas.length > 1 ? t("Newest replica running since ", "最新副本启动于 ") : t("Running since ", "启动于 ");
   return [
-    newest && [since, time(newest.time_ms), ". "],
-    ended?.state === "failed" && [t("Last failure: ", "上次故障："), time(ended.time_ms), ` (${ended.failure}).`],
+    newest && [since, time(newest.time_ms), t(". ", "。")],
+    ended?.state === "failed" && withOriginal([t("Last failure: ", "上次故障："), time(ended.time_ms)], t(`(${ended.failure}).`, ended.failure)),
   ];
 }

@@ -25,7 +25,7 @@ import {
 import { spillOverCard } from "./site.js";
 import { rolloutCard, splitCard } from "./split.js";
 import { caveats, charts, consumerCard, rangeChoice, routeCard, statusCard, trafficTiles } from "./traffic.js";
-import { durationText, stateWord, t } from "./words.js";
+import { countedText, durationText, stateWord, t, withOriginal } from "./words.js";
 
 const WORST_FIRST = ["critical", "suspect", "warning", "starting", "draining", "passing"];
 const PAGE_SIZE = 20; // The history below the list should stay within reach.
@@ -36,14 +36,10 @@ export const title = () => place().service;
 
 export async function show({ service, at, before, minutes = "15", ...others }, { status }) {
   const [path, { health, ...wanted }] = [inPath(service), conditions(others)];
-  const isFiltered = at || health !== "any" || Object.values(wanted).some(Boolean);
   const [now, filtered, traffic, releases, split, changes, spillOver] = await Promise.all([
     get(`past/${path}`, { health: "any" }),
-    isFiltered &&
-      get(`past/${path}`, { at: at && (new Date(at).toJSON() ?? at), health, ...wanted }).catch((error) => ({
-        instances: [],
-        error,
-      })),
+    (at || health !== "any") &&
+      get(`past/${path}`, { at: at && (new Date(at).toJSON() ?? at), health }).catch((error) => ({ instances: [], error })),
     get(`traffic/${path}`),
     get(`releases/${path}`),
     get(`splits/${path}`),
@@ -51,6 +47,10 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
     !at && spillOverCard(service),
   ]);
   if (!at && !spillOver && isUnknown(now.details, split)) return [h("h1", service), unknownNote(service), card(t("History", "历史"), changes)];
+  const listed = filtered || now;
+  const matching = listed.instances.filter((each) => hasLabels(each, wanted));
+  // The node has applied the health filter, so the total of a past time is unknown with it.
+  const total = at ? health === "any" && listed.instances.length : now.instances.length;
   const versions = versionsOf(now, traffic, split);
   const versionTone = (name) => versions.find((each) => each.name === name)?.tone ?? "soft";
   const [rollout, consumers] = [await rolloutCard(split, traffic.routes ?? []), consumerCard(traffic)];
@@ -75,10 +75,17 @@ export async function show({ service, at, before, minutes = "15", ...others }, {
     // These two come and go, so they must not move the buttons of the rollout.
     routeCard(traffic.routes),
     statusCard(traffic),
-    instanceCard(filtered || now, at ? [] : traffic.instances, versionTone),
+    instanceCard({ ...listed, instances: matching, total }, at ? [] : traffic.instances, versionTone),
     rollout && consumers,
     card(t("History", "历史"), changes),
   ];
+}
+
+/** Tests the tag, zone and metadata of `conditions` in any case, as the node does for the overview. */
+function hasLabels({ tags, zone, meta }, wanted) {
+  const label = (pair) => JSON.stringify(pair).toLowerCase();
+  const pairs = [["zone", zone], ...tags.map((tag) => ["tag", tag]), ...Object.entries(meta).map(([key, value]) => [`meta.${key}`, value])];
+  return Object.entries(wanted).every((pair) => !pair[1] || pairs.map(label).includes(label(pair)));
 }
 
 /** Returns true if the registry holds nothing under a name but, perhaps, its history. */
@@ -142,7 +149,7 @@ function declarationLine({ min_instances, source, automatic, rollout, calls }) {
 
 /** Explains why a service lacks instances or serves no calls. */
 function explanation({ health, crashed_id }) {
-  const text = health.pickable && (health.cause || health.faulty.length) ? t(health.why, `${causeText(health)}。${health.why}`) : causeText(health);
+  const text = health.pickable && (health.cause || health.faulty.length) ? withOriginal(t("", causeText(health)), health.why) : causeText(health);
   const last = crashed_id && [" ", instanceLink({ service: health.service, id: crashed_id })];
   return text && h(`p.verdict.${toneOf(health)}`, badge(health.state), text, last);
 }
@@ -175,7 +182,7 @@ function versionsOf({ instances, details }, traffic, { shares }) {
   });
 }
 
-function instanceCard({ instances, uncertain, failures = [], error }, traffic, versionTone) {
+function instanceCard({ instances, total, uncertain, failures = [], error }, traffic, versionTone) {
   const outputs = new Map(failures.map((each) => [each.id, each.output]));
   const figures = new Map(traffic.map((each) => [`${each.id} ${each.version}`, each.current]));
   const figuresOf = (each) => figures.get(`${each.id} ${each.version}`);
@@ -209,7 +216,7 @@ function instanceCard({ instances, uncertain, failures = [], error }, traffic, v
     "section.instances",
     h(
       "div.row.filters",
-      h("h2", `${t("Instances", "实例")} (${instances.length})`),
+      h("h2", countedText(t("Instances", "实例"), instances.length, total)),
       filters(),
       timeField("at", t("As of", "回看时刻")),
     ),

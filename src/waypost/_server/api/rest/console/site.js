@@ -3,7 +3,7 @@
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, card, field, paged, reasonOf, stateOf, table } from "./parts.js";
-import { t } from "./words.js";
+import { countedText, t } from "./words.js";
 
 export const title = () => `${t("Site", "站点")} ${place().site}`;
 
@@ -26,7 +26,7 @@ export async function show({ site, service, name = "" }) {
   return [
     ...head,
     card(
-      `${t("Services", "服务")} (${services.length})`,
+      countedText(t("Services", "服务"), matching.length, services.length),
       h("div.row.filters", field("name", t("Name", "名称"))),
       table([t("Service", "服务"), t("Usable", "可用实例")], rows, t("No matching services.", "没有符合条件的服务。")),
       pager,

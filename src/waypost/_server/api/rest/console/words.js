@@ -1,7 +1,23 @@
 // Localization. Every call to t() takes both the English and the Chinese text, so neither can be missed.
 
+import { h } from "./dom.js";
+
 export const isChinese = () => (localStorage.waypostLanguage ?? navigator.language).startsWith("zh");
 export const t = (english, chinese) => (isChinese() ? chinese : english);
+
+/** Joins the console's text and an English one from a node or a program. In Chinese, each gets its own line. */
+export function withOriginal(own, original, separator = " ") {
+  if (!own || !original) return own || original;
+  return isChinese() ? [own, h("span.original", { lang: "en" }, original)] : [own, separator, original];
+}
+
+/** Formats a heading with a count, which says so if a filter hides items. `all` is false if it is unknown. */
+export function countedText(heading, shown, all) {
+  if (shown === all) return `${heading} (${all})`;
+  return all === false
+    ? t(`${heading} (${shown}, filtered)`, `${heading}（筛选出 ${shown} 个）`)
+    : t(`${heading} (${shown} of ${all}, filtered)`, `${heading}（共 ${all} 个，筛选出 ${shown} 个）`);
+}
 
 const STATES = {
   starting: "启动中",
