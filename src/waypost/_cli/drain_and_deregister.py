@@ -22,7 +22,8 @@ from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost._os.terminal import warn
 from waypost._protocol.native.commands import DrainHost
-from waypost._protocol.overrides import HostDrain, OverrideList, drain_warning, fallback_of
+from waypost._protocol.overrides import HostDrain, OverrideList
+from waypost._protocol.routing.fallbacks import drain_warning, fallback_of
 from waypost._protocol.routing.offers import Offers
 from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey

@@ -25,16 +25,13 @@ from waypost._protocol.native.commands import (
 )
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.overrides import (
-    NO_FALLBACK,
     REASON_CHARS_MAX,
-    Fallback,
     HostDrain,
     InstanceOverride,
     OverrideList,
-    drain_warning,
-    fallback_of,
     is_maintenance,
 )
+from waypost._protocol.routing.fallbacks import NO_FALLBACK, Fallback, drain_warning, fallback_of
 from waypost._server.catalog.access.grants import may_operate, may_request
 from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.instances.overrides import expiry_ms

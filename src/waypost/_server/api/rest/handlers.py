@@ -10,7 +10,7 @@ from waypost._protocol.json_views import instance_view
 from waypost._protocol.native.programs import not_a_service
 from waypost._protocol.native.provider_wire import Drained
 from waypost._protocol.native.wire import Consistency, Resolve
-from waypost._protocol.overrides import NO_FALLBACK
+from waypost._protocol.routing.fallbacks import NO_FALLBACK
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.validation import read_number

@@ -12,8 +12,9 @@ from waypost._protocol.native.placements import ApplicationList
 from waypost._protocol.native.programs import ProgramList
 from waypost._protocol.native.search import SearchResults
 from waypost._protocol.native.wire import NodeStatus
-from waypost._protocol.overrides import Fallback, OverrideList
+from waypost._protocol.overrides import OverrideList
 from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt
+from waypost._protocol.routing.fallbacks import Fallback
 from waypost._protocol.routing.readiness import READY_PREFIX, ReadyStatus
 from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus
 from waypost._protocol.routing.rules import Split, SplitList
