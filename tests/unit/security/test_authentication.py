@@ -61,6 +61,16 @@ async def test_request_through_a_local_proxy_is_not_local(server: LocalServer) -
     assert "local may resolve *" in server.registry.status().without_token
 
 
+async def test_status_says_nothing_about_hidden_grants(server: LocalServer) -> None:
+    await administer(server, "allow", "dns", Grants(resolve=("red/db", "blue/db", "blue/web")))
+    await administer(server, "allow", "local", Grants(resolve=("blue/db",)))
+    token = await allow(server, "v", register=(), resolve=(), viewer=True, namespace="red")
+
+    response = await server.request("/api/v1/status", headers=bearer(token))
+
+    assert response.json()["without_token"] == ["dns may resolve red/db"]
+
+
 @pytest.mark.parametrize("server_options", [{"proxy_from": ["127.0.0.1"]}])
 async def test_trusted_proxy_supplies_client_address_and_scheme(server: LocalServer) -> None:
     pay = bearer(await allow(server, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}

@@ -11,7 +11,7 @@ from waypost._protocol.native.wire import NodeStatus, SiteStatus
 from waypost._protocol.versions import Build
 from waypost._server.catalog.access.grants import may_see
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.auth.visible_identities import VisibleIdentities
+from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.site import Site
@@ -126,6 +126,18 @@ def _anonymous_grants(catalog: Catalog, visible: VisibleIdentities) -> list[str]
     texts: list[str] = []
     for name in WITHOUT_TOKEN:
         identity = table.by_name.get(name) or IMPLIED.get(name)
-        if identity is not None:
-            texts.append(f"{identity.name} may {grants_text(visible.grants_of(identity.grants))}")
+        if identity is None:
+            continue
+        shown = _without_hidden(visible.grants_of(identity.grants))
+        # "May do nothing" would be wrong if all of its grants are hidden.
+        if shown == identity.grants or shown != Grants(namespace=shown.namespace):
+            texts.append(f"{identity.name} may {grants_text(shown)}")
     return texts
+
+
+def _without_hidden(grants: Grants) -> Grants:
+    if grants.namespace == HIDDEN:
+        grants = replace(grants, namespace="", viewer=False)
+    lists = "register", "resolve", "operate", "calls", "keys", "keys_read", "deploy"
+    shown = {key: tuple(name for name in getattr(grants, key) if name != HIDDEN) for key in lists}
+    return replace(grants, **shown)
