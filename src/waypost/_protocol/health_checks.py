@@ -212,6 +212,8 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 MAINTENANCES: Final = ("_node_maintenance", "_service_maintenance:")
 """The id prefixes of the critical checks that represent Consul's maintenance mode."""
+HOLD_PREFIX: Final = "_address_taken:"
+"""The id prefix of the check that keeps an instance out while another service has its address."""
 SEVERITIES: Final[dict[Health, int]] = {
     "passing": 0,
     "warning": 1,

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.health_checks import HOLD_PREFIX
 from waypost.model import SITE_KEY, Cause, Health, InstanceId, Record, Revision, Role
 
 SILENCE_TEXTS: Final = {
@@ -90,7 +91,7 @@ def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET
         node=instance.node,
         health=record.health,
         since_ms=record.since_ms,
-        why=record.why,
+        why=_why_of(record),
         suspect=record.suspect,
         session=record.session,
         revision=record.revision,
@@ -104,7 +105,13 @@ def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET
 
 def reason_of(record: Record) -> str:
     """Describe why a registered instance is suspect, or else why it has its health."""
-    return SILENCE_TEXTS[record.silence.source] if record.silence else record.why
+    return SILENCE_TEXTS[record.silence.source] if record.silence else _why_of(record)
+
+
+def _why_of(record: Record) -> str:
+    # The stored text is replicated state, which nodes of every release must compute alike.
+    is_held = record.why.startswith(f"check '{HOLD_PREFIX}")
+    return "another service has taken its address" if is_held else record.why
 
 
 AUDIT_GAPS: Final = "discard-lines"

@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 from waypost._net.host_port import join_host_port
 from waypost._net.ip import is_loopback, read_address
 from waypost._probes.probe import endpoint_of, is_refusal
-from waypost._protocol.health_checks import BY_AGENT, DIALLED_KINDS, Check, CheckState
+from waypost._protocol.health_checks import BY_AGENT, DIALLED_KINDS, HOLD_PREFIX, Check, CheckState
 from waypost._protocol.native.commands import Command, DropCheck, PutCheck, ReportCheck
 from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.instances.checks import CHECKS_MAX
@@ -52,7 +52,6 @@ START_MS: Final = 10_000
 """The time that a starting program may need between opening its port and registering."""
 ROUND_NS: Final = 500_000_000
 """How often the holds are reviewed, and failed writes are repeated. A new claim does not wait."""
-HOLD_PREFIX: Final = "_address_taken:"
 TAKER_LEFT: Final = "The other service has left this address. Waiting for the next probe."
 """The output of a check whose last result came from a taker. It counts as a refusal."""
 

@@ -15,6 +15,7 @@ from waypost._probes import probe
 from waypost._probes.probe_result import ProbeResult
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.health_checks import Check
+from waypost._protocol.json_views import instance_view, reason_of
 from waypost._protocol.native.commands import PutCheck, PutIdentity, SetAccess
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
@@ -327,6 +328,15 @@ async def test_registering_again_makes_the_taker_a_sharer(port: Port) -> None:
     await port.register("billing")
     await port.open()
     assert port.health() == "passing"
+
+
+async def test_reason_of_a_held_instance_omits_the_id_of_the_hold(port: Port) -> None:
+    await port.die()
+    await port.register("billing")
+    await port.open()
+
+    record = port.node.catalog.services.record(("orders", "1"))
+    assert reason_of(record) == instance_view(record).why == "another service has taken its address"
 
 
 async def test_hold_does_not_change_the_owner_or_its_usage(port: Port) -> None:
