@@ -156,7 +156,7 @@ groups:
       - alert: WaypostRolloutRolledBack
         expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutRolledBack"} unless on (job, instance) waypost_hears_majority == 0)
         labels: {severity: warning}
-        annotations: {summary: "Version {{ $labels.version }} of {{ $labels.service }} was rolled back.", runbook: "docs/reference/runbook.md#waypostrolloutrolledback"}
+        annotations: {summary: "Version {{ $labels.version }} of {{ $labels.service }} was rejected.", runbook: "docs/reference/runbook.md#waypostrolloutrolledback"}
       - alert: WaypostRolloutPaused
         expr: max by (job, service, version) (waypost_rollout_problem{kind="RolloutPaused"} unless on (job, instance) waypost_hears_majority == 0)
         for: 30s

@@ -31,6 +31,12 @@ _MESSAGES: Final = {
     "RolloutStuck": "The rollout of {} is still waiting for its first instance.",
     "InstancesUnused": "Most healthy instances of {} get no calls because of their version.",
 }
+# The alert RolloutRolledBack covers every rejected version. These were not rolled back, or their
+# rollout has been replaced, so that it is unknown how it ended.
+_REJECTIONS: Final = {
+    "aborted": "The rollout of {} was aborted, but that version still runs.",
+    "rejected": "The rejected version {} still runs.",
+}
 
 
 def _problems_of(rule: RoutingRule, fleet: Fleet, now_ms: int) -> dict[str, str]:
@@ -103,7 +109,19 @@ class RolloutSurvey:
         visible = sorted(filter(shows, problems))
         for kind, message in _MESSAGES.items():
             versions = {name: problems[name][kind] for name in visible if kind in problems[name]}
-            yield from per_service(kind, "warning", "", message, versions)
+            by_subject = defaultdict[str, dict[str, str]](dict)
+            for name, version in versions.items():
+                subject = self._rejection(name, version) if kind == "RolloutRolledBack" else ""
+                by_subject[subject][name] = version
+            for subject, notes in by_subject.items():
+                text = _REJECTIONS.get(subject, message)
+                yield from per_service(kind, "warning", subject, text, notes)
+
+    def _rejection(self, service: ServiceName, version: str) -> str:
+        """Return the key in ``_REJECTIONS`` of a rejected version, or "" after a rollback."""
+        rollout = self._node.catalog.rule_of(service).rollout
+        state = rollout.state if rollout is not None and rollout.version == version else ""
+        return {"rolled_back": "", "aborted": "aborted"}.get(state, "rejected")
 
     async def metrics(self, shows: Shows) -> list[Metric]:
         """Return the metrics of the services that the reader may see."""

@@ -107,5 +107,10 @@ async def test_node_reports_a_rejected_version_until_it_is_promoted() -> None:
             "The rollout of web 2 was rolled back.",
             "Most healthy instances of web get no calls because of their version.",
         }
+        aborted = rejecting_rule("2").with_rollout(state="aborted")
+        await write_rule(server, "web", aborted)
+        assert "The rollout of web 2 was aborted, but that version still runs." in problems()
+        await write_rule(server, "web", aborted.with_rollout(version="3", state="canceled"))
+        assert "The rejected version web 2 still runs." in problems()
         await client.promote_rollout("web", "2")
         await wait_until(lambda: not problems(), "the problems have ended")
