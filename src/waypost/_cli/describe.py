@@ -245,9 +245,10 @@ def _facts_of(shown: _Description) -> dict[str, Sequence[str | Text]]:
 def _print_facts(facts: dict[str, Sequence[str | Text]]) -> None:
     width = max(map(len, facts))
     for label, all_lines in facts.items():
-        lines = list(all_lines[:_ROWS_MAX])
-        if len(all_lines) > _ROWS_MAX:
-            lines.append(f"and {len(all_lines) - _ROWS_MAX} more")
+        # The node has already cut the routes, without separating the versions of one.
+        lines = list(all_lines if label == "Failing routes" else all_lines[:_ROWS_MAX])
+        if len(all_lines) > len(lines):
+            lines.append(f"and {len(all_lines) - len(lines)} more")
 
         for index, line in enumerate(lines):
             heading = label if index == 0 else ""
@@ -322,10 +323,9 @@ def _rejected_routes(shown: _Description) -> list[str]:
     if shown.rollout is None or shown.rollout.state != "rolled_back":
         return []
 
-    for route in shown.traffic.routes or ():
-        if route.route and route.version == shown.rollout.version:
-            return [output.route_text(route)]
-    return []
+    version = shown.rollout.version
+    routes = [each for each in shown.traffic.routes or () if each.route and each.version == version]
+    return [output.route_text(max(routes, key=lambda each: each.failures))] if routes else []
 
 
 def _route_lines(traffic: ServiceTraffic) -> list[str]:
@@ -333,12 +333,7 @@ def _route_lines(traffic: ServiceTraffic) -> list[str]:
     if traffic.routes is None:
         return [_HIDDEN["routes"]] if traffic.current and traffic.current.errors else []
 
-    routes = list(traffic.routes)
-    if len(routes) > _ROWS_MAX and not routes[-1].route:
-        # The unnamed row sums up the other routes. They may be the majority, so keep it visible.
-        other_routes = routes.pop()
-        routes.insert(_ROWS_MAX - 1, other_routes)
-    return list(map(output.route_text, routes))
+    return [output.route_text(route) for route in traffic.routes if not route.is_gone]
 
 
 def _version_text(shown: VersionShare, traffic: ServiceTraffic) -> str:

@@ -131,11 +131,14 @@ def _instance_reason(change: PastChange) -> str:
     now = change.instance
     reasons: list[str] = []
     if change.kind == "up":
-        reasons.append(f"registered at {join_host_port(now.host, now.port)}")
+        version = f" with version {now.version}" if now.version else ""
+        reasons.append(f"registered at {join_host_port(now.host, now.port)}{version}")
 
     why = now.why if change.kind == "down" else output.reason_text(now)
     if why:
         reasons.append(why)
+    if change.kind == "down" and now.version:
+        reasons.append(f"had version {now.version}")
 
     differences = change.differences or []
     reasons += [

@@ -168,10 +168,10 @@ def styled(text: str, style: str) -> Text:
 
 def reason_text(view: InstanceView) -> str:
     """Describe the silence of a registered instance, and the reason for its health."""
-    if view.silence is msgspec.UNSET or view.heard_ms is msgspec.UNSET:
-        return view.why
-    silence = f"{SILENCE_TEXTS[view.silence]}, silent since {time_text(view.heard_ms)}"
-    return f"{silence}; {view.why}" if view.why else silence
+    reasons = [view.why, "gets no calls, because its weight is 0" if view.weight == 0 else ""]
+    if view.silence is not msgspec.UNSET and view.heard_ms is not msgspec.UNSET:
+        reasons.insert(0, f"{SILENCE_TEXTS[view.silence]}, silent since {time_text(view.heard_ms)}")
+    return "; ".join(filter(None, reasons))
 
 
 def health_text(record: Record) -> Text:
@@ -254,7 +254,8 @@ def route_text(route: FailingRoute) -> str:
     place = f" on {instances}" if instances else ""
     if route.version:
         place += f" (version {route.version})"
-    return f"{route.route}: {counts}{place}, {when}"
+    name = f"other routes like {route.route}" if route.is_remainder else route.route
+    return f"{name}: {counts}{place}, {when}"
 
 
 def time_text(at_ms: int) -> str:

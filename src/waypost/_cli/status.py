@@ -1,6 +1,7 @@
 """The ``waypost status`` command."""
 
 import asyncio
+from collections import defaultdict
 from contextlib import suppress
 from typing import Final, cast
 
@@ -17,6 +18,7 @@ from waypost._os.terminal import visible
 from waypost._protocol.native.diagnostics import FailingRoute
 from waypost._protocol.native.wire import STATUS, Inspect, NodeStatus, SiteStatus, decode_status
 from waypost.errors import WaypostError
+from waypost.model._names import command_argument
 
 _ROUTES_S: Final = 2.0
 """How long the command waits for the failing routes, which a working node sends at once."""
@@ -72,22 +74,26 @@ def _print_problems(node: NodeStatus, routes: list[FailingRoute]) -> None:
     if not node.problems:
         echo("No problems found.")
 
-    unprinted = routes
+    unprinted = defaultdict[str, list[str]](list)
+    for route in routes:
+        unprinted[route.service].append(output.route_text(route))
+    for service, more in {route.service: route.more for route in routes if route.more}.items():
+        command = f"waypost describe {command_argument(service)}"
+        unprinted[service].append(f"and {more} more, which '{command}' lists")
+
     for problem in node.problems:
         label = click.style(f"{problem.severity}:", fg=output.problem_color(problem), bold=True)
         click.echo(f"{label} {visible(problem.message)}")
 
-        for route in unprinted:
-            if route.service == problem.service:
-                echo(f"  {output.route_text(route)}")
-        unprinted = [route for route in unprinted if route.service != problem.service]
+        for line in unprinted.pop(problem.service, ()):
+            echo(f"  {line}")
 
         if problem.command:
             echo(f"  {problem.command}")
 
     if unprinted:
         echo("", "Routes that have failed recently:")
-        echo(*(f"  {route.service}: {output.route_text(route)}" for route in unprinted))
+        echo(*(f"  {service}: {line}" for service, lines in unprinted.items() for line in lines))
 
 
 def _print_summary(node: NodeStatus) -> None:

@@ -283,6 +283,12 @@ class FailingRoute(msgspec.Struct, frozen=True, kw_only=True):
     first_ms: int
     """The Unix time at which the first of these failures was reported."""
     last_ms: int
+    is_remainder: bool = False
+    """Whether the entry sums up routes for which the list has no room. ``route`` matches them."""
+    is_gone: bool = False
+    """Whether the version has no instance. It is listed only to explain why it was rejected."""
+    more: int = 0
+    """The number of the service's entries that a list for several services omits."""
 
 
 class ServiceTraffic(msgspec.Struct, frozen=True):

@@ -5,12 +5,17 @@ rarest route is merged into a pattern that covers its *siblings*, which differ f
 segment, or else into one entry for all other failures. A route shows the side that has counted
 more.
 
+A route has an entry for each version. They are kept, merged and listed together, because one of
+them alone would blame its version for a fault that the others have too.
+
 Routes are untrusted text, and a path may contain private data. Only ``Diagnostics`` reads them, to
 display them to a client that has the permission. They must not enter a problem, a verdict or a
 metric, which are logged, replicated or sent elsewhere.
 """
 
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Container
+from itertools import groupby
 from math import exp2
 from typing import Final, NamedTuple
 
@@ -26,14 +31,13 @@ from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
 ROUTES_MAX: Final = 10
-"""The number of entries per service, which is about as many as an operator reads.
-
-A route that fails in two versions of the service takes two entries.
-"""
+"""The number of routes per service, which is about as many as an operator reads."""
 RETAINED_S: Final = 900.0
 """How long a route is listed after its last failure. A rollback is shown equally long."""
 _HALF_LIFE_S: Final = 30.0
 """How quickly old failures lose their rank, so that a new fault comes before an old one."""
+# A route that has failed within this time is listed before all that have stopped failing.
+_CURRENT_S: Final = 30.0
 _INSTANCES_MAX: Final = 3
 """The number of instances that a route names. With more, the fault is not that of an instance."""
 _STATUSES_MAX: Final = 4
@@ -74,6 +78,8 @@ class _Failures(msgspec.Struct, gc=False):
     """
     weight: float = 0.0
     """The number of failures at ``last_s``, in which older ones count less."""
+    is_remainder: bool = False
+    """True if it has received the failures of a route for which there was no room."""
 
     def rank(self, now_s: float) -> float:
         """Return the weight, halved for each ``_HALF_LIFE_S`` since the last failure."""
@@ -101,6 +107,7 @@ class _Failures(msgspec.Struct, gc=False):
         self.weight = self.rank(last_s) + other.rank(last_s)
         self.first_s = min(self.first_s, other.first_s)
         self.last_s = last_s
+        self.is_remainder = True
 
     @property
     def statuses(self) -> dict[str, int]:
@@ -119,34 +126,50 @@ def _count(statuses: dict[str, int], status: str, count: int) -> None:
     statuses[status] = statuses.get(status, 0) + count
 
 
-def _rarest(routes: _Routes, rejected: str | None, now_s: float) -> _Key:
+def _names(routes: _Routes) -> set[str]:
+    return {key.route for key in routes} - {_OTHERS.route}
+
+
+class _Urgency(NamedTuple):
+    is_current: bool = False
+    rank: float = 0.0
+
+
+def _urgencies(routes: _Routes, now_s: float) -> dict[str, _Urgency]:
+    """Return how much each route fails now, on all of its versions together."""
+    found = defaultdict[str, _Urgency](_Urgency)
+    for (route, _), failures in routes.items():
+        is_current, rank = found[route]
+        is_current = is_current or now_s - failures.last_s <= _CURRENT_S
+        found[route] = _Urgency(is_current, rank + failures.rank(now_s))
+    return found
+
+
+def _rarest(routes: _Routes, rejected: str | None, now_s: float) -> str:
     """Return the route with the fewest recent failures.
 
     The worst route of the ``rejected`` version is never chosen. That version gets no more calls, so
     its failures are old, but the route explains why a rollout has rejected it.
     """
-    ranks = {key: failures.rank(now_s) for key, failures in routes.items()}
-    of_rejected = [key for key in ranks if key.version == rejected]
-    if of_rejected:
-        worst_of_rejected = max(of_rejected, key=ranks.__getitem__)
-        del ranks[worst_of_rejected]
-    return min(ranks, key=ranks.__getitem__)
+    urgencies = _urgencies(routes, now_s)
+    if of_rejected := [key for key in routes if key.version == rejected]:
+        del urgencies[max(of_rejected, key=lambda key: routes[key].rank(now_s)).route]
+    return min(urgencies, key=lambda route: urgencies[route].rank)
 
 
-def _pattern_for(key: _Key, routes: _Routes, *, may_add: bool) -> _Key:
-    """Return the key under which a route's failures continue after the route itself is removed.
+def _pattern_for(route: str, routes: set[str], *, may_add: bool) -> str:
+    """Return the name under which a route's failures continue after the route itself is removed.
 
-    That is the route with ``*`` for a segment in which many routes differ, or else ``_OTHERS``. For
+    That is the route with ``*`` for a segment in which many routes differ, or else "". For
     example, "GET /blog/first-post" becomes "GET /blog/*" if three other posts fail too. A pattern
     that is not in ``routes`` yet is returned only if ``may_add`` is true.
     """
-    route, version = key
     segments = route.split("/")
     is_grpc = not segments[0]  # An HTTP route begins with a method, and a gRPC route with "/".
     if is_grpc:
-        return _OTHERS
+        return ""
 
-    others = [other.split("/") for other, its_version in routes if its_version == version]
+    others = [other.split("/") for other in routes]
     for at in reversed(range(1, len(segments))):
         before = segments[:at]
         after = segments[at + 1 :]
@@ -155,11 +178,11 @@ def _pattern_for(key: _Key, routes: _Routes, *, may_add: bool) -> _Key:
             if len(other) > at and other[:at] == before and other[at + 1 :] == after:
                 siblings += 1
 
-        pattern = _Key("/".join([*before, "*", *after]), version)
+        pattern = "/".join([*before, "*", *after])
         is_worth_adding = may_add and siblings >= _SIBLINGS_MIN
-        if pattern != key and (pattern in routes or is_worth_adding):
+        if pattern != route and (pattern in routes or is_worth_adding):
             return pattern
-    return _OTHERS
+    return ""
 
 
 class FailingRoutes:
@@ -186,7 +209,9 @@ class FailingRoutes:
         is_provider = reporter.kind == "provider"
         # ``unrouted`` ends up as the errors without a route. Failed connections are left out.
         unrouted = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
-        for route, status, count in row.routes:
+        # Count the listed routes first, or the others could displace them with each version's row.
+        listed = _names(routes)
+        for route, status, count in sorted(row.routes, key=lambda each: each[0] not in listed):
             failures = self._entry(routes, _Key(route, row.version), reporter.identity, now_s)
             if failures is not None:
                 unrouted -= count
@@ -202,25 +227,26 @@ class FailingRoutes:
     def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
         """Merge the rarest routes into a pattern or ``_OTHERS``, until ``ROUTES_MAX`` are left."""
         # The entries that have received another route's failures are not removed themselves.
-        receivers: set[_Key] = {_OTHERS}
+        receivers = {_OTHERS.route}
         # A new pattern takes the place of the removed route, so the list gets no shorter. Allow
         # that only once, or the loop might not end.
         may_add_pattern = True
 
-        while len(routes.keys() - {_OTHERS}) > ROUTES_MAX:
-            removable = {key: entry for key, entry in routes.items() if key not in receivers}
-            rarest_key = _rarest(removable, rejected, now_s)
-            rarest = routes.pop(rarest_key)
-            self._limit.add(rarest.account, -1)
-
-            receiver = _pattern_for(rarest_key, routes, may_add=may_add_pattern)
-            receivers.add(receiver)
-            if receiver != _OTHERS:
+        while len(names := _names(routes)) > ROUTES_MAX:
+            removable = {key: entry for key, entry in routes.items() if key.route not in receivers}
+            rarest = _rarest(removable, rejected, now_s)
+            pattern = _pattern_for(rarest, names - {rarest}, may_add=may_add_pattern)
+            receivers.add(pattern)
+            if pattern:
                 may_add_pattern = False
 
-            failures = self._entry(routes, receiver, rarest.account, first_s=rarest.first_s)
-            if failures is not None:
-                failures.merge(rarest)
+            for key in [key for key in removable if key.route == rarest]:
+                removed = routes.pop(key)
+                self._limit.add(removed.account, -1)
+                receiver = _Key(pattern, key.version) if pattern else _OTHERS
+                failures = self._entry(routes, receiver, removed.account, removed.first_s)
+                if failures is not None:
+                    failures.merge(removed)
 
     def _entry(self, routes: _Routes, key: _Key, identity: str, first_s: float) -> _Failures | None:
         """Find or create a route's entry. Return None if the identity has no room for another.
@@ -232,16 +258,30 @@ class FailingRoutes:
         return routes.get(key)
 
     def of(
-        self, name: ServiceName, now_s: float, unix_ms: Callable[[float], int]
+        self, name: ServiceName, clock: TrafficClock, running: Container[str], rejected: str | None
     ) -> list[FailingRoute]:
-        """Return a service's routes, beginning with the one that fails most now."""
-        routes = self.services.get(name, {})
-        if routes.keys() <= {_OTHERS}:  # The service's reporters send no routes.
+        """Return a service's routes, beginning with the one that fails most now.
+
+        Of the versions that are not ``running``, only the ``rejected`` one is listed.
+        """
+        routes = {
+            key: failures
+            for key, failures in self.services.get(name, {}).items()
+            if key == _OTHERS or key.version in running or key.version == rejected
+        }
+        if not _names(routes):  # The service's reporters send no routes, or its versions are gone.
             return []
 
+        now_s = clock.now_s()
+        current = {key: entry for key, entry in routes.items() if key.version in running}
+        urgencies = _urgencies(current, now_s)
+
+        def order(key: _Key) -> tuple[bool, _Urgency, str, float]:
+            urgency = urgencies.get(key.route, _Urgency())
+            return key != _OTHERS, urgency, key.route, routes[key].rank(now_s)
+
         listed = list[FailingRoute]()
-        ranked = sorted(routes, key=lambda key: (key == _OTHERS, -routes[key].rank(now_s)))
-        for route, version in ranked:
+        for route, version in sorted(routes, key=order, reverse=True):
             failures = routes[_Key(route, version)]
             is_others = route == _OTHERS.route
             listed.append(
@@ -253,15 +293,19 @@ class FailingRoutes:
                     statuses={} if is_others else failures.statuses,
                     instances=sorted(failures.instances[-_INSTANCES_MAX:]),
                     has_more_instances=len(failures.instances) > _INSTANCES_MAX,
-                    first_ms=unix_ms(failures.first_s),
-                    last_ms=unix_ms(failures.last_s),
+                    first_ms=clock.unix_ms(failures.first_s),
+                    last_ms=clock.unix_ms(failures.last_s),
+                    is_remainder=is_others or failures.is_remainder,
+                    is_gone=not is_others and version not in running,
                 )
             )
         return listed
 
-    def rank_of(self, route: FailingRoute, now_s: float) -> float:
-        """Return the approximate number of recent failures of a route that ``of`` has listed."""
-        return self.services[route.service][_Key(route.route, route.version)].rank(now_s)
+    def urgency_of(self, rows: list[FailingRoute], now_s: float) -> _Urgency:
+        """Return how much a route fails now, given the rows that ``of`` has listed for it."""
+        routes = self.services[rows[0].service]
+        keys = [_Key(row.route, row.version) for row in rows]
+        return _urgencies({key: routes[key] for key in keys}, now_s)[rows[0].route]
 
     def expire(self, now_s: float) -> Steps[None]:
         """Forget the routes that have not failed for ``RETAINED_S``."""
@@ -278,14 +322,17 @@ class FailingRoutes:
 class _RankedRoute(NamedTuple):
     place: int
     """The route's position among those of its service."""
-    rank: float
-    """The approximate number of its recent failures."""
-    route: FailingRoute
+    urgency: _Urgency
+    rows: list[FailingRoute]
+    """A row for each version."""
+    service_rows: int
+    """The number of rows in the full list of its service."""
 
 
 def select_worst(
     routes: FailingRoutes,
     clock: TrafficClock,
+    routes_of: Callable[[ServiceName], list[FailingRoute]],
     last_rejected: Callable[[ServiceName], str | None],
     shows: Callable[[str], bool],
 ) -> Steps[list[FailingRoute]]:
@@ -295,23 +342,27 @@ def select_worst(
     """
     worst = list[_RankedRoute]()
     for name in filter(shows, list(routes.services)):
-        listed = routes.of(name, clock.now_s(), clock.unix_ms)
-        for place, route in enumerate(_notable(listed, last_rejected(name))):
-            worst.append(_RankedRoute(place, routes.rank_of(route, clock.now_s()), route))
+        listed = [row for row in routes_of(name) if not row.is_gone]
+        for place, rows in enumerate(_notable(listed, last_rejected(name))):
+            urgency = routes.urgency_of(rows, clock.now_s())
+            worst.append(_RankedRoute(place, urgency, rows, len(listed)))
         # Each service gets its first route before any gets a second one.
-        worst.sort(key=lambda ranked: (ranked.place, -ranked.rank))
+        worst.sort(key=lambda ranked: (-ranked.place, ranked.urgency), reverse=True)
         del worst[_WORST_ROUTES:]
         yield
 
-    worst.sort(key=lambda ranked: -ranked.rank)
-    return [ranked.route for ranked in worst]
+    worst.sort(key=lambda ranked: ranked.urgency, reverse=True)
+    selected = [row for ranked in worst for row in ranked.rows]
+    shown = Counter(row.service for row in selected)
+    more = {each.rows[0].service: each.service_rows - shown[each.rows[0].service] for each in worst}
+    return [msgspec.structs.replace(row, more=more[row.service]) for row in selected]
 
 
-def _notable(listed: list[FailingRoute], rejected: str | None) -> list[FailingRoute]:
-    """Return the worst route of the ``rejected`` version, and then those that fail often."""
+def _notable(listed: list[FailingRoute], rejected: str | None) -> list[list[FailingRoute]]:
+    """Return the rows of the first routes that fail often, and of the ``rejected`` version's."""
     # Leave out the entry without a route, which only sums up all other failures.
-    entries = [entry for entry in listed if entry.route]
-    notable = [entry for entry in entries if entry.version == rejected][:1]
-    frequent = [entry for entry in entries if entry.failures >= FAILURES_MIN]
-    notable += [entry for entry in frequent if entry not in notable]
-    return notable[:_ROUTES_PER_SERVICE]
+    routes = [list(rows) for route, rows in groupby(listed, key=lambda row: row.route) if route]
+    frequent = [rows for rows in routes if sum(row.failures for row in rows) >= FAILURES_MIN]
+    notable = frequent[:_ROUTES_PER_SERVICE]
+    of_rejected = [rows for rows in routes if any(row.version == rejected for row in rows)]
+    return notable + [rows for rows in of_rejected[:1] if rows not in notable]

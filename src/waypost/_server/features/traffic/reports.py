@@ -148,13 +148,13 @@ class _KnownVersions:
             if (
                 row.version in stored_versions
                 or (row.id and records[row.id].instance.version == row.version)
-                or row.version in self._registered_versions(name, len(records))
+                or row.version in self.registered_versions(name, len(records))
             ):
                 known.append(row)
         return known
 
-    def _registered_versions(self, name: ServiceName, instances: int) -> frozenset[str]:
-        """Return the versions of a service's instances, for the rows that name no instance."""
+    def registered_versions(self, name: ServiceName, instances: int) -> frozenset[str]:
+        """Return the versions of a service's instances, which a large one updates late."""
         catalog = self._catalog()
         scan = self._scans.get(name)
         now_s = self._now_s()
@@ -241,11 +241,15 @@ class Traffic:
 
     def routes_of(self, name: ServiceName) -> list[FailingRoute]:
         """Return a service's failing routes. The caller must check that the reader may see them."""
-        return self._routes.of(name, self._clock.now_s(), self._clock.unix_ms)
+        if name not in self._routes.services:
+            return []
+        instances = len(self._catalog().service(name) or ())
+        running = self._versions.registered_versions(name, instances)
+        return self._routes.of(name, self._clock, running, self._last_rejected(name))
 
     def worst_routes(self, shows: Callable[[str], bool]) -> Steps[list[FailingRoute]]:
         """Return the routes that fail most now, among the services that ``shows`` accepts."""
-        return select_worst(self._routes, self._clock, self._last_rejected, shows)
+        return select_worst(self._routes, self._clock, self.routes_of, self._last_rejected, shows)
 
     def _last_rejected(self, name: ServiceName) -> str | None:
         """Return the version that a rollout of the service has rejected most recently, if any."""

@@ -3,9 +3,10 @@
 import msgspec
 import pytest
 
-from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
+from tests.unit.server.api.test_traffic import TrafficHarness, described, traffic_harness
 from tests.unit.server.api.tokens import enforce, token_for
 from waypost._protocol.access.identities import Grants
+from waypost._protocol.native.commands import Deregister
 from waypost._protocol.reports.attempt_keys import FAILED
 from waypost._protocol.reports.tally import Tally
 from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, TrafficSource
@@ -13,6 +14,7 @@ from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.traffic.failing_routes import RETAINED_S, ROUTES_MAX
 from waypost._server.features.traffic.report_limits import validate_report
+from waypost._server.features.traffic.reports import Traffic
 from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow
@@ -84,6 +86,63 @@ async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
             harness.traffic.accept(None, TrafficReport("shop", 1, {"orders": [row]}))
 
         assert PAY in [each["route"] for each in (await harness.get("overview"))["routes"]]
+
+
+def fail_on(traffic: Traffic, version: str, routes: list[str], count: int = 5) -> None:
+    failures = [(route, "500", count) for route in routes]
+    total = count * len(routes)
+    row = InstanceCounts(f"o-{version}", version, Counts(total, total), routes=failures)
+    traffic.accept(None, TrafficReport("shop", 1, {"orders": [row]}))
+
+
+@pytest.mark.grants("operate")
+@pytest.mark.parametrize("count", [7, 25])
+async def test_cut_list_has_both_versions_of_each_route(count: int) -> None:
+    async with traffic_harness() as harness:
+        await harness.server.register("orders", "o-2", version="2", host="127.1.0.2")
+        for version in "1212":
+            fail_on(harness.traffic, version, [f"GET /page{number}" for number in range(count)])
+            harness.traffic._clock._offset_s += 1
+
+        full = (await harness.get("traffic/orders"))["routes"]
+        cut = (await harness.get("overview"))["routes"]
+        text = await described(harness.address, "orders")
+
+    for rows in full, cut:
+        routes = {row["route"] for row in rows} - {""}
+        pairs = {(row["route"], row["version"]) for row in rows if row["route"]}
+        assert pairs == {(route, version) for route in routes for version in "12"}
+    assert sum(row["failures"] for row in full) == 20 * count
+    assert (len(cut), cut[0]["more"]) == (6, len(full) - 6)
+    assert all(row["is_remainder"] is ("page" not in row["route"]) for row in full)
+    assert text.count("(version ") == sum(bool(row["route"]) for row in full)
+    assert ("other routes like GET /*" in text) is (count > ROUTES_MAX)
+
+
+@pytest.mark.grants("operate")
+async def test_version_that_is_gone_only_explains_its_rejection() -> None:
+    async with traffic_harness() as harness:
+        for version in "23":
+            await harness.server.register(
+                "orders", f"o-{version}", version=version, host="127.1.0.2"
+            )
+        for version in "123":
+            fail_on(harness.traffic, version, [f"GET /{version}"])
+        harness.server.node.catalog.routing_rules["orders"] = RoutingRule(rejected=("3",))
+        await harness.server.registry.write([Deregister("orders", f"o-{n}") for n in "23"])
+        harness.traffic._clock._offset_s += 1
+
+        assert [row["route"] for row in (await harness.get("overview"))["routes"]] == ["GET /1"]
+        listed = [(row.route, row.is_gone) for row in harness.traffic.routes_of("orders")]
+        assert listed == [("GET /1", False), ("GET /3", True)]
+
+
+async def test_current_fault_comes_before_a_larger_one_that_has_ended() -> None:
+    async with traffic_harness() as harness:
+        fail(harness, "GET /old", 1000)
+        harness.traffic._clock._offset_s += 40
+        fail(harness, PAY, 3)
+        assert shown(harness) == [(PAY, 3), ("GET /old", 1000)]
 
 
 async def test_new_fault_comes_first_and_an_old_one_expires() -> None:

@@ -13,7 +13,8 @@ export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.he
 /** Must match `is_pickable` in model/__init__.py. */
 export const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
 /** Describes the silence of a registered instance, and the reason for its health. */
-export function reasonOf({ silence, heard_ms, why }) {
+export function reasonOf({ silence, heard_ms, why: health, weight }) {
+  const why = [health, weight === 0 && t("gets no calls, because its weight is 0", "权重为 0，因此不接收调用")].filter(Boolean).join("; ");
   if (!silence) return why;
   const cause = {
     session: t("connection lost or lease expired", "连接断开或租约过期"),

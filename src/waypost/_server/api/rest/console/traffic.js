@@ -170,11 +170,19 @@ export function consumerCard({ consumers }) {
 }
 
 /** Returns the card with the routes that fail most, or null if there are none. */
-export function routeCard(routes, withService = false) {
-  if (!routes?.length) return null;
+export function routeCard(all, withService = false) {
+  const routes = (all ?? []).filter((each) => !each.is_gone);
+  if (!routes.length) return null;
+  const name = ({ route, is_remainder }) =>
+    route
+      ? [is_remainder && h("span.soft", t("other routes like ", "其他类似的路由：")), h("code", route)]
+      : h("span.soft", t("all other routes", "所有其他路由"));
+  const omitted = new Map(routes.filter((each) => each.more).map((each) => [each.service, each.more]));
+  const note = ([service, more]) =>
+    h("p", h("a", { href: link("service", { service }) }, t(`and ${more} more of ${service}`, `${service} 还有 ${more} 条`)));
   const row = (each) => [
     ...(withService ? [serviceLink(each.service)] : []),
-    each.route ? h("code", each.route) : h("span.soft", t("other routes", "其他路由")),
+    name(each),
     failuresText(each),
     [each.instances.map((id) => [instanceLink({ service: each.service, id }), " "]), each.has_more_instances && "…"],
     each.version,
@@ -188,7 +196,7 @@ export function routeCard(routes, withService = false) {
     { text: t("Version", "版本"), kind: "optional" },
     { text: t("Time", "时间"), kind: "optional" },
   ];
-  return h("section.routes", h("h2", t("Failing routes", "失败的路由")), table(headings, routes.map(row)));
+  return h("section.routes", h("h2", t("Failing routes", "失败的路由")), table(headings, routes.map(row)), [...omitted].map(note));
 }
 
 const meaningOf = (status) =>
