@@ -81,6 +81,7 @@ async def ready(
                 is_registry_down = exits.exit_code_of(error) == exits.NO_RESPONSE
                 if is_late or not is_registry_down:
                     raise error
+                status = replace(status, why=error.message)
 
             if state != shown_state:
                 await _show(registry, request.service, status)

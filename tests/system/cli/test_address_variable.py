@@ -93,3 +93,9 @@ def test_host_may_have_the_name_of_an_unrelated_file(
     Path(address).write_text("notes\n")
 
     assert "refused" in error_of(address)
+
+
+def test_ready_names_the_variable_while_it_waits(parts: dict[str, str], cli: Cli) -> None:
+    result = cli.run("ready", "orders", "--version=1", "--timeout=1s", server=parts["closed"])
+
+    assert "unset WAYPOST" in result.out.splitlines()[0]
