@@ -26,6 +26,10 @@ def sources() -> dict[str, str]:
     return {str(path.relative_to(package)): path.read_text() for path in package.rglob("*.py")}
 
 
+def python_reference() -> str:
+    return "".join(text for name, text in pages().items() if "/python/" in name)
+
+
 def test_generated_pages_are_current() -> None:
     committed = {
         str(path.relative_to(ROOT)): text
@@ -39,12 +43,34 @@ def test_generated_pages_are_current() -> None:
 
 
 def test_python_reference_has_every_public_name() -> None:
-    names = re.findall(r"^(?:::: |## )(waypost\..*)$", "".join(pages().values()), re.MULTILINE)
+    names = re.findall(r"^#+ (waypost\..*)$", "".join(pages().values()), re.MULTILINE)
     documented = [resolve_name(name) for name in names]
 
     missing = [name for name, value in public_api.exports() if value not in documented]
 
     assert not missing, "Add these names to docgen/reference/python.py."
+
+
+def test_python_reference_shows_every_public_member() -> None:
+    entries = dict(re.findall(r'(?s)<a id="waypost\.(\S+)">(.*?)(?=<a id|$)', python_reference()))
+    listed = (ROOT / "tests/public_api.txt").read_text().replace(".integrations", "")
+    listed = listed.replace("aiohttp.HookOptions", "asgi.HookOptions")  # All hooks share the class.
+    inherited_by_errors = {"code", "message", "retryable"}
+
+    missing = [
+        f"{owner}.{member}"
+        for owner, lines in re.findall(r"^waypost\.(\S+)\n((?: .*\n)+)", listed, re.MULTILINE)
+        for member in set(re.findall(r"^ +([a-z]\w*)", lines, re.MULTILINE)) - inherited_by_errors
+        if not re.search(rf"(?:- `|def ){member}\b", entries.get(owner, ""))
+    ]
+
+    assert len(entries) > 100
+    assert missing == []
+
+
+def test_python_reference_has_no_traces_of_the_source() -> None:
+    # These are the marker of a reST literal block, and a constant in place of its value.
+    assert re.findall(r"\w+::|\w+ = [A-Z]+_[A-Z_]+", python_reference()) == []
 
 
 def test_every_environment_variable_is_documented() -> None:

@@ -47,31 +47,6 @@ def test_no_page_shows_unrendered_markdown() -> None:
         assert unrendered.findall(prose) == [], page
 
 
-def test_python_reference_shows_every_public_member() -> None:
-    html = "".join(page.read_text() for page in (SITE / "reference/python").glob("*.html"))
-    anchors = set(re.findall(r'id="waypost\.([\w.]+)"', html))
-    listed = (ROOT / "tests/public_api.txt").read_text().replace(".integrations", "")
-    listed = listed.replace("aiohttp.HookOptions", "asgi.HookOptions")  # All hooks share the class.
-    inherited_by_errors = {"code", "message", "retryable"}
-
-    missing = [
-        f"{owner}.{member}"
-        for owner, lines in re.findall(r"^waypost\.(\S+)\n((?: .*\n)+)", listed, re.MULTILINE)
-        for member in re.findall(r"^ +([a-z]\w*)", lines, re.MULTILINE)
-        if f"{owner}.{member}" not in anchors and member not in inherited_by_errors
-    ]
-
-    assert len(anchors) > 500
-    assert missing == ["TokenExpired.cluster"]  # Its base class shows this member.
-
-
-def test_python_reference_has_no_traces_of_the_source() -> None:
-    for page in (SITE / "reference/python").glob("*.html"):
-        text = re.sub(r"<[^>]+>", "", re.search(r"(?s)<article.*</article>", page.read_text())[0])
-        # These are the marker of a reST literal block, and a constant in place of its value.
-        assert re.findall(r"\w+::|\w+ = [A-Z]+_[A-Z_]+", text) == [], page
-
-
 def test_pages_load_completely_and_only_from_the_site(url: str) -> None:
     requests: list[str] = []
     with chromium() as browser:  # It fails the test if a file is missing.

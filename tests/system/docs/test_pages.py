@@ -68,7 +68,7 @@ def _anchors_of(page: Path) -> set[str]:
     """Return the anchors of a page, derived from the headings as GitHub does."""
     headings = re.findall(r"^#+ (.*)$", _without_code(page), re.MULTILINE)
     anchors = {re.sub(r"[^\w\- ]", "", text).lower().replace(" ", "-") for text in headings}
-    return anchors | set(re.findall(r"^::: (.*)$", page.read_text(), re.MULTILINE))
+    return anchors | set(re.findall(r'^<a id="(.*)">', page.read_text(), re.MULTILINE))
 
 
 @pytest.mark.parametrize(

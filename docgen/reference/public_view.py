@@ -1,7 +1,4 @@
-"""Adapt the package's source to the Python reference. mkdocstrings loads this file.
-
-The source is only parsed, so the site can be built without the libraries of the integrations.
-"""
+"""Adapt the package's source to the Python reference."""
 
 import copy
 import re
@@ -35,7 +32,6 @@ class PublicView(griffe.Extension):
                 # The value that a constructor assigns is a detail of the implementation.
                 is_computed = each.labels == {"instance-attribute"}
                 each.value = None if is_computed else _evaluated(each, each.value)
-                each.labels -= {"class-attribute", "instance-attribute", "module-attribute"}
 
 
 def _objects(parent: griffe.Object) -> Iterator[griffe.Object]:
