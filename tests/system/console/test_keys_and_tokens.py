@@ -229,6 +229,18 @@ def test_pages_span_namespaces_and_survive_a_reload(registry: Registry, page: Pa
     expect(first).to_contain_text("many/050")
 
 
+def test_grants_are_in_chinese(registry: Registry, page: Page) -> None:
+    grants = "--viewer", "--namespace", "qa", "--operate", "pay", "--keys-read", "jobs/"
+    registry.allow("wang", *grants)
+    registry.open(page, "access")
+
+    page.get_by_role("button", name="中文").click()
+
+    expect(row(page, "ann").first).to_contain_text("全部权限")
+    for phrase in "查看所在命名空间", "运维 qa/pay", "读取键 jobs/*", "默认命名空间 qa":
+        expect(row(page, "wang").first).to_contain_text(phrase)
+
+
 def test_tokens_are_current_and_outlast_the_quorum(registry: Registry, page: Page) -> None:
     registry.allow("shop", "--resolve", "orders")
     registry.open(page, "access")

@@ -92,6 +92,8 @@ class IdentitySummary(msgspec.Struct, frozen=True):
 
     name: str
     may: str
+    """The grants as an English phrase."""
+    grants: dict[str, Any]
     tokens: int
     ends_in_ms: int
     instances: int
@@ -278,6 +280,7 @@ async def identities(call: Call) -> Response:
         IdentitySummary(
             identity.name,
             grants_text(identity.grants),
+            msgspec.structs.asdict(identity.grants),
             identity.tokens,
             identity.ends_in_ms,
             identity.instances,

@@ -45,6 +45,28 @@ function tokenNotes({ valid_tokens: tokens, ends_in_ms: lastMs }) {
   return [notable.slice(0, TOKENS_SHOWN).map(note), more > 0 && h("small", t(`and ${more} more`, `另有 ${more} 个`))];
 }
 
+const PERMISSIONS = {
+  register: "注册",
+  calls: "调用",
+  resolve: "解析",
+  operate: "运维",
+  keys: "读写键",
+  keys_read: "读取键",
+  agent: "运行代理于",
+  nomad: "移除 Nomad 服务于",
+  deploy: "代领令牌",
+};
+
+/** Translates `grants_text` in _protocol/access/identities.py. */
+function grantsInChinese({ admin, viewer, namespace, ...lists }) {
+  const phrases = [
+    admin && "全部权限",
+    viewer && `查看${namespace ? "所在命名空间中" : ""}除键和备份以外的全部内容`,
+    ...Object.entries(lists).map(([name, patterns]) => patterns.length > 0 && `${PERMISSIONS[name] ?? name} ${patterns.join(" ")}`),
+  ];
+  return (phrases.filter(Boolean).join("；") || "没有权限") + (namespace && `（默认命名空间 ${namespace}）`);
+}
+
 export async function show({ skipped }, { status }) {
   // Both requests need the same grant. In this order, the page always shows the error that names it.
   const { identities, is_current: isCurrent } = await get("identities");
@@ -52,7 +74,7 @@ export async function show({ skipped }, { status }) {
   const [listed, pager] = paged(identities, "offset", 20);
   const identity = (each) => [
     each.name,
-    each.may,
+    t(each.may, grantsInChinese(each.grants)),
     [each.tokens, tokenNotes(each)],
     each.ends_in_ms > 0
       ? time(Date.now() + each.ends_in_ms)

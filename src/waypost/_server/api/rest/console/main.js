@@ -19,7 +19,7 @@ import { button, registryFault } from "./parts.js";
 import * as search from "./search.js";
 import * as service from "./service.js";
 import * as site from "./site.js";
-import { t, timeText } from "./words.js";
+import { t, timeText, withOriginal } from "./words.js";
 
 const LISTED = { overview: overviewView, applications, history, dependencies, cluster, keys, access };
 const IS_ALLOWED = { applications: may.view, cluster: may.viewCluster, keys: may.readKeys, access: may.view };
@@ -89,7 +89,7 @@ function banner() {
   if (status.unready_reason) return [refused, status.unready_reason];
   const failure = registryFault(status);
   if (failure) return [t("The registry has a problem", "注册中心出现故障"), failure.message];
-  return staleView ? [t("This page is out of date", "此页面已过时"), `${retrying(drawnMs)} (${staleView.message})`] : [];
+  return staleView ? [t("This page is out of date", "此页面已过时"), withOriginal(retrying(drawnMs), t(`(${staleView.message})`, staleView.message))] : [];
 }
 
 /** Returns the menu of namespaces, or null if the registry has none. */
