@@ -13,7 +13,7 @@ from playwright.sync_api import Browser, Page, expect
 from tests.support.browser import launched
 from tests.support.nodes import server_in_thread
 from tests.support.waiting import poll_until
-from waypost._protocol.native.commands import Apply, RecordRun, Register
+from waypost._protocol.native.commands import Apply, Deregister, RecordRun, Register
 from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
 from waypost.model import Instance
 
@@ -69,6 +69,29 @@ def test_instance_filter_needs_no_service_and_ignores_spaces(console: Console) -
 
     page.get_by_label("Service").fill("a ")
     expect(page.locator("tbody tr")).to_have_count(1)
+
+
+def test_removal_names_the_version_that_ran(console: Console) -> None:
+    console.write(registration("restarted", "r1", version="1"), Deregister("restarted", "r1"))
+
+    page = console.open(f"{console.url}#/history?service=restarted")
+
+    expect(page.locator("tbody tr").first).to_contain_text("had version 1")
+
+
+def test_filters_match_a_part_of_a_name_in_any_case(console: Console) -> None:
+    console.write(registration("eu/billing", "Blue-1"), registration("eu/billing", "red-1"))
+    console.write(registration("us/billing", "blue-2"), registration("eu/bill", "x", zone="blue"))
+    page = console.open(f"{console.url}#/history")
+    ids = page.locator("tbody a.id")
+
+    page.get_by_label("Service").fill("BILL")
+    page.get_by_label("Instance").fill("bLUE")
+    expect(ids).to_have_text(["blue-2", "Blue-1"])
+    page.get_by_label("Service").fill("eu/")
+    expect(ids).to_have_text(["Blue-1"])
+    page.get_by_label("Instance").fill("green")
+    expect(page.locator("main")).to_contain_text("No matching changes.")
 
 
 def test_chinese_sentence_does_not_continue_in_english(console: Console) -> None:

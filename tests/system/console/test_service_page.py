@@ -227,6 +227,6 @@ def test_filters_apply_or_say_why_not_and_paging_survives_a_reload(console: Cons
     expect(card).to_contain_text("21\N{EN DASH}25 of 25")
 
     card.get_by_label("Zone").fill("east ")
-    expect(card.locator("h2")).to_have_text("Instances (3)")
+    expect(card.locator("h2")).to_have_text("Instances (3 of 25, filtered)")
     card.get_by_label("Metadata").fill("team")
     expect(card).to_contain_text("Metadata is not applied")

@@ -202,7 +202,8 @@ async def history(call: Call) -> Response:
         limit=query.number("limit", 20),
         namespace=_namespace(call),
     )
-    return json_response(await call.features.diagnostics.history(request))
+    parts = query.one("in_service").lower(), query.one("in_id").lower()
+    return json_response(await call.features.diagnostics.history(request, *parts))
 
 
 async def service_at(call: Call) -> Response:

@@ -168,6 +168,7 @@ _CONSOLE_OPERATIONS: Final = (
         _OFFSET,
         _HEALTH,
         *_CONDITIONS,
+        description="The name, tags, zone and metadata match in any case.",
     ),
     _read(
         "/api/v1/search",
@@ -222,6 +223,8 @@ _CONSOLE_OPERATIONS: Final = (
         PastChanges,
         Parameter("service", "Only include changes to this service."),
         Parameter("id", "Only include changes to this instance."),
+        Parameter("in_service", "Only include services whose name contains this, in any case."),
+        Parameter("in_id", "Only include instances whose id contains this, in any case."),
         _IN_NAMESPACE,
         Parameter("since", _TIME_FORMAT),
         Parameter("before", "Only include changes before this revision.", _WHOLE_NUMBER),

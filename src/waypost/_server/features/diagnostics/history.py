@@ -54,8 +54,9 @@ async def changes_of(
     request: Inspect,
     shows: Callable[[str], bool],
     shows_author: Callable[[str], bool],
+    in_id: str = "",
 ) -> PastChanges:
-    """Return the changes that match a request, newest first.
+    """Return the changes that match a request and have ``in_id`` in their id, newest first.
 
     All changes of a revision are returned together, so the result may have more than
     ``request.limit`` changes.
@@ -79,12 +80,13 @@ async def changes_of(
 
         async for service, kind, author, row in cooperatively(entry.changes[::-1]):
             is_wanted = request.service in ("", service) and packed_id in row and shows(service)
-            if not is_wanted:
+            # Searching the packed row spares most rows the unpacking.
+            if not is_wanted or (in_id and in_id not in row.decode(errors="ignore").lower()):
                 continue
 
             record = unpack(row)
             with_names = shows_author(service)
-            if request.id in ("", record.instance.id):
+            if request.id in ("", record.instance.id) and in_id in record.instance.id.lower():
                 change = PastChange(
                     revision=entry.revision,
                     time_ms=_time_ms(entry),
@@ -185,9 +187,6 @@ async def with_rules(
 
     ``page`` is the result of ``changes_of``, which has only the changes to instances.
     """
-    if request.id:  # The history of a single instance has no rules.
-        return page
-
     events = await _rule_changes(history, request, page.before, shows, shows_author)
 
     revisions = [change.revision for change in page.changes]

@@ -119,16 +119,25 @@ class Diagnostics:
     def attach(self) -> None:
         self.services.attach()
 
-    async def history(self, request: wire.Inspect) -> PastChanges:
-        """Return the changes to the requested service, or else to a namespace."""
+    async def history(
+        self, request: wire.Inspect, in_service: str = "", in_id: str = ""
+    ) -> PastChanges:
+        """Return the changes to the requested service, or else to a namespace.
+
+        Only names that contain the lowercase texts ``in_service`` and ``in_id`` are included.
+        """
         self._admit_history_query(request.service)
         catalog = self._node.catalog
-        visible = self._registry.visible().catalog
-        shows = visible.shows if request.service else self._shows_in(request.namespace)
-        page = await past.changes_of(catalog.history, request, shows, principal_may_inspect)
-        page = await past.with_rules(
-            page, catalog.rule_history, request, shows, principal_may_inspect
-        )
+        in_scope = self._shows_in("" if request.service else request.namespace)
+
+        def shows(name: str) -> bool:
+            return in_service in name and in_scope(name)
+
+        page = await past.changes_of(catalog.history, request, shows, principal_may_inspect, in_id)
+        if not request.id and not in_id:  # Rules do not belong to an instance.
+            page = await past.with_rules(
+                page, catalog.rule_history, request, shows, principal_may_inspect
+            )
         return with_visible_authors(page, visible_identities(self._node))
 
     async def service_at(self, service: str, time_ms: int) -> PastService:

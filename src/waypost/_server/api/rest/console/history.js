@@ -1,34 +1,33 @@
 // The history page, which lists instance changes with their time, actor and reason.
 
-import { get, namespace, NO_NAMESPACE } from "./api.js";
+import { get, namespace } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, cursorPager, field, instanceLink, paged, reasonOf, serviceLink, table, time } from "./parts.js";
 import { phaseOf, splitText, witnessTexts } from "./split.js";
 import { stateWord, t, withOriginal } from "./words.js";
 
 export const title = () => t("History", "历史");
+export let EVERY_MS = 1000;
 
 export async function show({ service, id, before }) {
+  EVERY_MS = service || id ? 5000 : 1000; // A filter may read the whole history.
   return [
     h("h1", title()),
     h(
       "section",
       h("div.row.filters", field("service", t("Service", "服务")), field("id", t("Instance", "实例"))),
-      await pageOfChanges({ service: fullName(service?.trim()), id: id?.trim(), namespace: namespace(), before, limit: 40 }),
+      await pageOfChanges({ in_service: service?.trim(), in_id: id?.trim(), namespace: namespace(), before, limit: 40 }),
     ),
   ];
 }
 
-/** Adds the selected namespace to a typed name that has none. */
-const fullName = (name) =>
-  name && !/[./]/.test(name) && !["", NO_NAMESPACE].includes(namespace()) ? `${namespace()}/${name}` : name;
-
 export async function pageOfChanges(conditions) {
   const past = await get("history", conditions);
+  const isFiltered = conditions.in_service || conditions.in_id;
   // The node never splits a write, which can change thousands of instances.
   const [changes, withinPage] = paged(eventsOf(past), "part", 100);
   return [
-    changeTable(changes, !conditions.service),
+    changeTable(changes, !conditions.service, isFiltered ? t("No matching changes.", "没有符合条件的变更。") : undefined),
     withinPage,
     cursorPager("before", conditions.before, past.before, [t("Newer", "更新"), t("Older", "更早")], { part: "" }),
     !past.is_complete && h("small", t("Older changes are no longer retained.", "更早的变更已不再保留。")),
@@ -45,7 +44,7 @@ export const callsText = (calls) =>
     .map(([key, value]) => (key.endsWith("_ms") ? `${key.slice(0, -3)} = "${value / 1000}s"` : `${key} = ${JSON.stringify(value)}`))
     .join(", ") || t("defaults", "默认值");
 
-export function changeTable(changes, showsService = true) {
+export function changeTable(changes, showsService = true, ifEmpty = t("No changes.", "没有变更。")) {
   const subject = (service) => (showsService ? serviceLink(service) : h("span.soft", t("all", "全部")));
   const row = (change) => {
     const { instance, split, calls, by, address, protocol } = change;
@@ -82,7 +81,7 @@ export function changeTable(changes, showsService = true) {
       { text: t("Actor", "来源"), kind: "optional.actor" },
     ],
     changes.map(row),
-    t("No changes.", "没有变更。"),
+    ifEmpty,
   );
 }
 
@@ -97,7 +96,9 @@ function reasons({ kind, instance, differences }) {
   const own = [
     kind === "up" && `${t("registered at", "注册于")} ${addressOf(instance)}${version}`,
     ...(differences ?? []).map(text),
-    kind !== "down" && reasonOf({ ...instance, why: "" }),
+    kind === "down"
+      ? instance.version && t(`had version ${instance.version}`, `原版本 ${instance.version}`)
+      : reasonOf({ ...instance, why: "" }),
     kind === "changed" && !differences && t("its earlier state is unknown", "此前的状态未知"),
   ];
   return withOriginal(own.filter(Boolean).join(t("; ", "；")), instance.why, "; ");

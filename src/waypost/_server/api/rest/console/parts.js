@@ -3,7 +3,7 @@
 import { amendPlace, link, place, refresh } from "./api.js";
 import { h, update } from "./dom.js";
 import { hasSuccesses, trafficTone } from "./figures.js";
-import { stateWord, t, timeText } from "./words.js";
+import { stateWord, t, timeText, withOriginal } from "./words.js";
 
 export const PAGE_SIZE = 50;
 
@@ -13,9 +13,7 @@ export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.he
 /** Must match `is_pickable` in model/__init__.py. */
 export const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
 /** Describes the silence of a registered instance, and the reason for its health. */
-export function reasonOf({ silence, heard_ms, why: health, weight }) {
-  const why = [health, weight === 0 && t("gets no calls, because its weight is 0", "权重为 0，因此不接收调用")].filter(Boolean).join("; ");
-  if (!silence) return why;
+export function reasonOf({ silence, heard_ms, why, weight }) {
   const cause = {
     session: t("connection lost or lease expired", "连接断开或租约过期"),
     ttl: t("TTL check expired", "TTL 检查已过期"),
@@ -23,8 +21,11 @@ export function reasonOf({ silence, heard_ms, why: health, weight }) {
     timeout: t("check timed out", "检查超时"),
     restore: t("restored from a backup", "从备份恢复"),
   }[silence];
-  const since = timeText(heard_ms);
-  return [t(`${cause}, silent since ${since}`, `${cause}，自 ${since} 起失联`), why].filter(Boolean).join("; ");
+  const own = [
+    silence && t(`${cause}, silent since ${timeText(heard_ms)}`, `${cause}，自 ${timeText(heard_ms)} 起失联`),
+    weight === 0 && t("gets no calls, because its weight is 0", "权重为 0，因此不接收调用"),
+  ];
+  return withOriginal(own.filter(Boolean).join(t("; ", "；")), why, "; ");
 }
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
 export function toneOf({ state, cause, pickable, by_health: counts, traffic }) {
@@ -257,7 +258,7 @@ export function confirm(label, what, effect, act, ...fields) {
       refresh();
     } catch (error) {
       if (isShown()) update(problem, pointAt(event.target, error));
-      else announce(`${question}. ${error.message}`);
+      else announce(withOriginal(question, error.message, ". "));
       submit.ariaDisabled = null;
     }
   }

@@ -4,7 +4,7 @@ import { get, inPath, may, send } from "./api.js";
 import { figureCells, figureHeadings, hidesCalls, latencyText, percentText, sourcesText } from "./figures.js";
 import { h } from "./dom.js";
 import { badge, button, confirm, table } from "./parts.js";
-import { durationText, t } from "./words.js";
+import { durationText, t, withOriginal } from "./words.js";
 
 const pathOf = (service, collection) => `api/v1/${collection}/${inPath(service)}`;
 const isActive = (rollout) => ["running", "paused"].includes(rollout?.state);
@@ -206,7 +206,7 @@ export async function rolloutCard({ service, rollout }, routes) {
   if (!rollout) return null;
   // The live status needs a quorum. Without one, the stored rollout still has the state and the step.
   const unavailable = (error) =>
-    isActive(rollout) && { waiting: `${t("The live status is unavailable.", "无法获取实时状态。")} ${error.message}` };
+    isActive(rollout) && { waiting: withOriginal(t("The live status is unavailable.", "无法获取实时状态。"), error.message) };
   // After the end, the status adds only the witnesses and a warning for operators.
   const live =
     (isActive(rollout) || may.operate(service)) && (await get(`rollouts/${inPath(service)}`, {}, 1500).catch(unavailable));
