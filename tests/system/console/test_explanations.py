@@ -30,6 +30,9 @@ def look(url: str) -> None:
         page.locator(".routes p a").click()
         expect(rows).to_have_count(18)
         expect(page.locator(".routes")).not_to_contain_text("/gone")
+        restart = page.locator("tr", has=page.get_by_role("link", name="o-3"), has_text="version ")
+        expect(restart.first).to_contain_text("with version 4")
+        expect(restart.nth(1)).to_contain_text("had version 3")
         assert faults_of(page) == []
 
         page.goto(f"{url}#/service?service=web")
