@@ -119,6 +119,12 @@ def _forget_served_names() -> None:
     consumer_name.served.clear()
 
 
+@pytest.fixture(scope="session")
+def _waypost_switch() -> Callable[..., None]:
+    """Keep ``waypost_registry`` from patching the libraries, which could mask a bad adapter."""
+    return lambda **_: None
+
+
 @pytest.fixture
 def operator_socket_access(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the tests use a node's Unix socket even as the user "nobody", which a node refuses."""

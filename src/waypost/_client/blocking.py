@@ -19,12 +19,11 @@ from waypost._balance.affinity import AffinityKey
 from waypost._balance.policy import PolicyFunction
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.consumer.watch import ChangeQueue
-from waypost._client.core import ClientCore, open_core
+from waypost._client.core import ClientCore
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
-from waypost._client.settings.options import ConnectOptions
 from waypost._os.client_thread import ForkSafeClient, OnClientLoop, client_loop_of
 from waypost._os.crashes import crash_of
 from waypost._protocol.calls.call_settings import PolicyName
@@ -69,7 +68,7 @@ class _Recreated[Wrapped: OnClientLoop]:
         """Return the object of the current process, creating it first after a fork."""
         registry = self._registry()
         opened_by, wrapped = self._live
-        if opened_by is not registry:  # The process has forked.
+        if opened_by is not registry:  # The process has forked, or a test has begun or ended.
             wrapped = self._open(core_of(registry))
             self._live = registry, wrapped
         return wrapped
@@ -298,8 +297,8 @@ class BlockingRegistry:
     automatically. It can be used after a fork, where it opens a new connection.
     """
 
-    def __init__(self, options: ConnectOptions) -> None:
-        self._client = ForkSafeClient(lambda: Registry(open_core(options)))
+    def __init__(self, client: ForkSafeClient[Registry]) -> None:
+        self._client = client
 
     # Registering instances
 

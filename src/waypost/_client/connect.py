@@ -2,18 +2,26 @@
 
 import asyncio
 import os
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary, WeakSet
 
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.core import open_core
 from waypost._client.registry import Registry
+from waypost._client.settings.defaults import FromEnvironment
 from waypost._client.settings.options import (
     CONNECT_TIMEOUT_S,
     TIMEOUT_S,
     ConnectOptions,
     connect_options,
 )
+from waypost._os.client_thread import ForkSafeClient
 from waypost._os.concealed import conceal
+
+# The clients without an explicit address, which the fixture ``waypost_registry`` looks for.
+default_blocking_clients: Final = WeakSet[ForkSafeClient[Registry]]()
+default_async_clients: Final = WeakKeyDictionary[Registry, asyncio.AbstractEventLoop]()
 
 
 def connect(
@@ -61,9 +69,10 @@ def connect(
             timeout is not positive.
     """
     address = conceal(address)  # Keep the token out of tracebacks that show local variables.
-    return Connector(
-        connect_options(address, timeout, connect_timeout, cache_dir, report_traffic, namespace)
+    read = partial(
+        connect_options, address, timeout, connect_timeout, cache_dir, report_traffic, namespace
     )
+    return Connector(read() if address else FromEnvironment(read))
 
 
 class Connector:
@@ -73,13 +82,23 @@ class Connector:
     closed at the end of the block.
     """
 
-    def __init__(self, options: ConnectOptions) -> None:
+    def __init__(self, options: ConnectOptions | FromEnvironment[ConnectOptions]) -> None:
         self._options = options
+        self._is_default = isinstance(options, FromEnvironment)
         self._registry: Registry | None = None
         self._blocking: BlockingRegistry | None = None
 
+    def _open(self, program: asyncio.AbstractEventLoop | None = None) -> Registry:
+        options = self._options
+        if isinstance(options, FromEnvironment):
+            options = options()
+        return Registry(open_core(options, program))
+
     async def __aenter__(self) -> Registry:
-        self._registry = Registry(open_core(self._options, asyncio.get_running_loop()))
+        loop = asyncio.get_running_loop()
+        self._registry = self._open(loop)
+        if self._is_default:
+            default_async_clients[self._registry] = loop
         return self._registry
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -92,7 +111,10 @@ class Connector:
         Returns:
             The client. Call its ``close`` method when done.
         """
-        return BlockingRegistry(self._options)
+        client = ForkSafeClient(self._open)
+        if self._is_default:
+            default_blocking_clients.add(client)
+        return BlockingRegistry(client)
 
     def __enter__(self) -> BlockingRegistry:
         self._blocking = self.blocking()

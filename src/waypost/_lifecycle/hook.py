@@ -11,6 +11,7 @@ from types import CellType, FunctionType
 from typing import Any, Final, cast
 
 from waypost._client.consumer import consumer_name
+from waypost._client.settings.defaults import FromEnvironment
 from waypost._lifecycle.load_meter import LoadMeter
 from waypost._lifecycle.settings import InstanceSettings, given, read_variables
 from waypost._lifecycle.target_check import HookedService
@@ -32,15 +33,20 @@ class Hook:
         """Read the environment. Raise ``Invalid`` for a malformed name or readiness port."""
         refuse_eventlet()
         validate_service(name)
-        self.settings = InstanceSettings(name, given(options), read_variables())
-        self.settings.ready_port()  # Fail now. A background thread could only log the error.
+        self._options = given(options)
+        self._variables = FromEnvironment(read_variables)
         self.name = name
+        self.settings.ready_port()  # Fail now. A background thread could only log the error.
         self.is_in_code = is_in_code
         self.meter = LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
         self._target = self.new_target()
         """The hook's name and address until a server starts, which then gets its own."""
         consumer_name.served.append(self._target.service)
+
+    @property
+    def settings(self) -> InstanceSettings:
+        return InstanceSettings(self.name, self._options, self._variables())
 
     def new_target(self) -> HookedService:
         """Return the name and address of one of the application's servers, for ``target_check``."""

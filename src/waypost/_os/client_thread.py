@@ -330,13 +330,31 @@ class ForkSafeClient[C: Client]:
 
     def close(self) -> None:
         _open_holders.discard(self)
+        self._is_closed = True
+        self.replace(None)
+
+    @property
+    def opened(self) -> C | None:
+        return self._client
+
+    def take(self) -> C | None:
+        """Give up the client without closing it, so that the next use opens another one."""
         with self._lock:
             client = self._client
             self._client = None
-            self._is_closed = True
-        if client is not None:
+        return client
+
+    def replace(self, client: C | None) -> None:
+        """Close the current client, and continue with one that ``take`` has returned."""
+        unused = [self.take()]
+        if self._is_closed:
+            unused.append(client)
+        else:
+            self._client = client
+
+        for old in filter(None, unused):
             with suppress(WaypostError):
-                client_loop_of(client).wait(client.close())
+                client_loop_of(old).wait(old.close())
 
     def get(self) -> C:
         with self._lock:

@@ -25,13 +25,26 @@ lazy from waypost._calls.balancer import Balancer
 lazy from waypost._calls.router import candidates_of
 
 POOLS: Final = "waypost_pools"
+_is_on = True
+_registry: Any = None  # For patches that the test fixture installed before the program named one.
+
+
+def switch_patches(*, is_on: bool, registry: Any = None) -> None:
+    """Make the installed patches act, or pass every request on. They cannot be uninstalled."""
+    global _is_on, _registry  # noqa: PLW0603
+
+    _is_on = is_on
+    is_service.cache_clear()
+    if registry != _registry:
+        _registry = registry
+        balancer_for.cache_clear()
 
 
 @lru_cache(1_024)  # Every request calls this function. The size bounds memory use.
 def is_service(host: str | None) -> bool:
     """Return True if a host, which may have a port, is a service's name under ".waypost"."""
     name = str(host).partition(":")[0].lower().removesuffix(".")
-    if not name.endswith(".waypost"):
+    if not (_is_on and name.endswith(".waypost")):
         return False
 
     return bool(candidates_of(name))
@@ -40,7 +53,7 @@ def is_service(host: str | None) -> bool:
 @cache
 def balancer_for(registry: Any) -> Balancer:
     """Return the balancer that all patched libraries share."""
-    return Balancer(registry, services=())
+    return Balancer(registry or _registry, services=())
 
 
 @cache
@@ -51,12 +64,14 @@ def with_method(base: Any, name: str, method: Any) -> Any:
 
 def require(library: Any, oldest: tuple[int, ...]) -> None:
     """Raise an error if a library is older than its extra in ``pyproject.toml`` allows."""
-    parts = library.__version__.split(".")  # A part such as "0rc1" counts as 0.
+    # With lazy imports, the submodule ``__version__`` of httpx2 or requests hides the string.
+    found = getattr(library.__version__, "__version__", library.__version__)
+    parts = found.split(".")  # A part such as "0rc1" counts as 0.
     installed = tuple(int(part) if part.isdigit() else 0 for part in parts)
     if installed < oldest:
         name = library.__name__
         version = ".".join(map(str, oldest))
         raise UnsupportedVersionError(
-            f"{name} {library.__version__} is too old to call hosts that end in .waypost. If the "
+            f"{name} {found} is too old to call hosts that end in .waypost. If the "
             f'program needs such calls, run: pip install "{name}>={version}"'
         )

@@ -84,7 +84,9 @@ class ServiceProvider:
             Denied: ``wait`` is set, and the token may not register this service.
             Unavailable: ``wait`` is set, and the registry did not acknowledge the instance in time.
         """
-        if self._registry is None:
+        if self._registry is not None:  # The end of a test may have ended the registration.
+            self._registry.register(self.name, self.url, **self._details, wait=wait)
+        else:
             registry = self._callers_registry or ServiceRegistry()
             try:
                 registry.register(self.name, self.url, **self._details, wait=wait)

@@ -128,8 +128,10 @@ class ServiceRegistry:
         """
         scheme, host, port, path = split_url(url)
         with self._lock:
-            if (name, url) in self._registered:
+            earlier = self._registered.get((name, url))
+            if earlier is not None and earlier.state != "left":  # As after the end of a test.
                 return
+            self._registered.pop((name, url), None)
 
         full_meta = {**(meta or {}), SCHEME: scheme}
         if path:

@@ -4,7 +4,7 @@ pytest loads this plugin in every run if Waypost is installed. It therefore only
 and defers expensive imports until a fixture is used.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 import pytest
@@ -16,11 +16,26 @@ if TYPE_CHECKING:
 __all__ = ["waypost_async_registry", "waypost_registry"]
 
 
+# The scope makes this run before a test's mocks. Removing a mock would remove a patch on top of it.
+@pytest.fixture(scope="session")
+def _waypost_switch() -> Callable[..., None]:  # pyright: ignore[reportUnusedFunction]
+    from waypost.integrations._instrument import call_by_name_in_tests
+
+    call_by_name_in_tests(is_on=False)
+    return call_by_name_in_tests
+
+
 @pytest.fixture
 def waypost_registry(
-    monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path_factory: pytest.TempPathFactory,
+    _waypost_switch: Callable[..., None],
 ) -> Iterator[TemporaryRegistry]:
     """Run an in-memory registry with a manual clock for one test.
+
+    During the test, calls to ``NAME.waypost`` and all clients without an explicit address use this
+    registry, even those that were created at import time. The test fails if such a client cannot
+    move, because it is an open asyncio client or has already registered an instance.
 
     The fixture points ``$WAYPOST`` at the registry, and ``$XDG_CACHE_HOME`` at a temporary
     directory so that clients do not write to ``~/.cache``.
@@ -28,16 +43,23 @@ def waypost_registry(
     Args:
         monkeypatch: The pytest fixture that sets the environment variables.
         tmp_path_factory: The pytest fixture that creates the cache directory.
+        _waypost_switch: The function that switches calls by name on and off.
 
     Yields:
         The running registry.
     """
-    from waypost._calls.router import close_shared_clients
     from waypost._client.settings.extras import server_problem
     from waypost.testing import registry
+    from waypost.testing._defaults import moved_clients, why_not_movable
 
     if problem := server_problem():
         pytest.fail(problem, pytrace=False)
+    if reason := why_not_movable():
+        pytest.fail(
+            f"{reason} before this test, so it cannot use the registry of waypost_registry. Do "
+            "that in the test or in a fixture that requests waypost_registry, and undo it there.",
+            pytrace=False,
+        )
 
     with registry() as temporary:
         monkeypatch.setenv("WAYPOST", temporary.address)
@@ -45,11 +67,10 @@ def waypost_registry(
             monkeypatch.delenv(local_setting, raising=False)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("waypost-cache")))
 
-        # Discard shared registry clients, which may still be connected to an earlier test's
-        # registry.
-        close_shared_clients()
-        yield temporary
-        close_shared_clients()
+        with moved_clients():
+            _waypost_switch(is_on=True)
+            yield temporary
+            _waypost_switch(is_on=False)
 
 
 # This is deliberately a synchronous fixture. pytest-asyncio and anyio declare async fixtures in

@@ -91,6 +91,8 @@ def run_aiohttp(port: int) -> None:
 
 
 def run_sanic(port: int) -> None:
+    # Sanic 25.12 cannot serve a request if its own imports are lazy, even without Waypost.
+    sys.set_lazy_imports_filter(lambda importer, *_: not importer.startswith("sanic"))
     import sanic
 
     async def respond(request: Any, path: str) -> Any:

@@ -23,6 +23,11 @@ from waypost.model import Instance
 
 RUN = "waypost run orders --version 1 --"
 INSTRUMENT = "import waypost; waypost.instrument('orders', version='1')"
+WAYS = {
+    "command": (RUN, ""),
+    "function": ("", INSTRUMENT),
+    "lazy": (f"env PYTHON_LAZY_IMPORTS=all {RUN}", ""),
+}
 GUNICORN = "gunicorn -b 127.0.0.1:PORT plain_apps"
 SERVERS = {
     "uvicorn": "uvicorn plain_apps:asgi --port PORT",
@@ -94,10 +99,10 @@ async def served(line: str, directory: Path, setup: str = "") -> AsyncIterator[S
                 print(process)
 
 
-@pytest.mark.parametrize("way", ["command", "function"])
+@pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("name", SERVERS)
 async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path: Path) -> None:
-    prefix, setup = (RUN, "") if way == "command" else ("", INSTRUMENT)
+    prefix, setup = WAYS[way]
     async with served(f"{prefix} {SERVERS[name]}", tmp_path, setup) as server:
         assert [(each.port, each.version) for each in server.instances] == [(server.port, "1")]
         await wait_until(server.is_ready, "the server is ready")
@@ -161,6 +166,13 @@ async def test_celery_worker_is_registered(tmp_path: Path) -> None:
     async with served(f"{RUN} python -m plain_apps celery", tmp_path) as server:
         assert [each.tags for each in server.instances] == [("celery",)]
         await server.stop()
+
+
+async def test_celery_worker_is_registered_with_lazy_imports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")
+    await test_celery_worker_is_registered(tmp_path)
 
 
 async def test_spawned_workers_inherit_the_call(tmp_path: Path) -> None:

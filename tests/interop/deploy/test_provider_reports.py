@@ -86,6 +86,17 @@ async def test_server_reports_every_outcome(server: str, tmp_path: Path) -> None
         assert (await reports.take()).statuses == {"canceled": 1}
 
 
+@pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "uwsgi", "aiohttp", "sanic"])
+async def test_hook_works_with_lazy_imports(
+    server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")
+    async with served(server, tmp_path) as (reports, process, client):
+        await client.get("/200")
+        await wait_until(lambda: reports.total().requests, "the request is reported")
+        assert "cannot instrument" not in process.err
+
+
 @pytest.mark.parametrize("server", ["uvicorn", "hypercorn", "sanic"])
 async def test_server_reports_how_a_websocket_ends(server: str, tmp_path: Path) -> None:
     async with served(server, tmp_path) as (reports, _, client):

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import grpc
+import pytest
 
 from tests.support.calling_programs import run_caller
 from tests.support.grpc_replicas import grpc_replicas
@@ -56,3 +57,26 @@ async def test_grpc_channel_keeps_its_credentials(tmp_path: Path) -> None:
 
     async with grpc_replicas(count=1, tls=grpc.ssl_server_credentials([(server, server)])) as group:
         await run_caller(program, WAYPOST=f"static:echo=127.0.0.1:{group.ports[0]}")
+
+
+@pytest.mark.parametrize("is_imported_first", [False, True])
+async def test_every_client_works_with_lazy_imports(is_imported_first: bool) -> None:
+    errors = await run_caller(
+        """
+        import sys, waypost
+
+        # httpcore 1.0.9 cannot be imported in this mode, even without Waypost.
+        sys.set_lazy_imports_filter(lambda importer, *_: importer != "httpcore")
+        """,
+        "import httpx2, requests; httpx2.Client, requests.__title__" if is_imported_first else "",
+        """
+        waypost.instrument()
+        from tests.support.unmodified_clients import *
+        with waypost.explain() as reports:
+            call_blocking(), call_async(), call_grpc()
+        assert len(reports) == 9, reports
+        """,
+        PYTHON_LAZY_IMPORTS="all",
+    )
+
+    assert not errors

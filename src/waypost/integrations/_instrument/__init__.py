@@ -10,6 +10,7 @@ library. It must not import ``ssl`` or ``asyncio``, start a thread or open a con
 from collections.abc import KeysView
 from typing import Any, Unpack
 
+from waypost.integrations._client_patches import switch_patches
 from waypost.integrations._patches import CLIENT_PATCHES, automatic, install_on_import, warn
 from waypost.integrations._servers import patch_servers
 lazy from waypost._lifecycle.observer import stop_signal
@@ -61,6 +62,14 @@ def _reject_server_options(keys: KeysView[str]) -> None:
         raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
 
 
+def call_by_name_in_tests(*, is_on: bool) -> None:
+    """Install the client patches, and switch them. A program that has asked for them keeps them."""
+    if not _options:
+        for library, patch in CLIENT_PATCHES.items():
+            install_on_import(library, patch, None)
+        switch_patches(is_on=is_on)
+
+
 def install_patches(name: str | None, options: dict[str, Any]) -> None:
     """Install the patches for valid arguments of ``instrument``."""
     global _name  # noqa: PLW0603
@@ -76,6 +85,7 @@ def install_patches(name: str | None, options: dict[str, Any]) -> None:
     registry = _options.setdefault("registry", None)
     for library, patch in CLIENT_PATCHES.items():
         install_on_import(library, patch, registry)
+    switch_patches(is_on=True, registry=registry)
 
     if name is not None:
         if _name is None:
