@@ -5,7 +5,6 @@ hooks and the command line also use it directly.
 """
 
 import asyncio
-from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
@@ -27,7 +26,7 @@ from waypost._protocol.native.programs import ProgramHealth, ProgramList
 from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._protocol.routing.readiness import ReadyRequest, ReadyStatus, decode_ready_status
 from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
-from waypost.errors import TimedOut, Unavailable, WaypostError
+from waypost.errors import TimedOut, WaypostError
 
 log = SafeLogger("waypost.client")
 
@@ -148,8 +147,7 @@ class ClientCore(ConsumerCore):
 
         If ``drain`` is set, first drain the instances for up to that many seconds.
         """
-        with suppress(Unavailable):  # Ignore the error if the client is already closed.
-            await self._close_and_wait(lambda: self._leave(drain))
+        await self._close_and_wait(lambda: self._leave(drain))
 
     @on_client_loop
     async def disconnect(self) -> None:

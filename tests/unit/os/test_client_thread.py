@@ -10,7 +10,9 @@ import pytest
 import waypost
 from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.unit.client.programs import run_python
+from waypost._client.registry import core_of
 from waypost._os import loop_watchdog
+from waypost._os.client_thread import client_loop_of
 from waypost.testing import _controller
 from waypost.testing._registry import TemporaryRegistry
 
@@ -95,11 +97,20 @@ def test_canceled_close_still_deregisters(address: str, observer: waypost.Blocki
     async def run() -> None:
         registry = await waypost.connect(address, cache_dir=None).__aenter__()
         await registry.register("h5", port=1)
-        closing = asyncio.create_task(registry.close())
-        await asyncio.sleep(0)
-        closing.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await closing
+        # Hold up the client thread, so that the cancellation arrives before it begins the close.
+        is_canceled = threading.Event()
+        core = core_of(registry)
+        client_loop_of(core).soon(is_canceled.wait)
+        try:
+            closing = asyncio.create_task(registry.close())
+            await asyncio.sleep(0)
+            closing.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await closing
+        finally:
+            is_canceled.set()
+        # Check this now, because the end of this event loop would close the client too.
+        assert client_loop_of(core).call(lambda: core.is_closing)
 
     watch = observer.watch("h5")
     watch.ready()

@@ -217,18 +217,22 @@ class ConsumerCore:
 
     async def close(self) -> None:
         """Disconnect. Closing twice has no effect."""
-        with suppress(Unavailable):  # Ignore the error if the client is already closed.
-            await self._close_and_wait(self._leave)
+        await self._close_and_wait(self._leave)
 
-    @on_client_loop
     async def _close_and_wait(self, leave: Callable[[], Awaitable[None]]) -> None:
         """Start closing unless that has begun, and wait until the client is closed.
 
         ``leave`` sends the last messages while the connection is still open. It is an argument so
         that a subclass can bind the options of its own ``close`` method, such as a drain.
         """
-        # Finish closing even if the calling task is canceled.
-        await asyncio.shield(self._start_closing(leave))
+
+        async def closed() -> None:
+            await asyncio.shield(self._start_closing(leave))
+
+        with suppress(Unavailable):  # Ignore the error if the client is already closed.
+            # If the caller is canceled, ``closed`` may never begin, so start closing separately.
+            self._client_loop.soon(partial(self._start_closing, leave))
+            await self._client_loop.run(closed())
 
     def _start_closing(self, leave: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
         # Use a plain task rather than ``start_task``, which would run it again after an exception.
