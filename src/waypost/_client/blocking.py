@@ -58,15 +58,15 @@ class _Recreated[Wrapped: OnClientLoop]:
     def __init__(
         self, client: ForkSafeClient[Registry], create: Callable[[ClientCore], Wrapped]
     ) -> None:
-        self._registry = client.get
+        self._client = client
         self._create = create
-        registry = self._registry()
+        registry = client.get()
         self._live = registry, self._open(core_of(registry))
         """The client and its object. They are one value, so that threads see a matching pair."""
 
     def _wrapped(self) -> Wrapped:
         """Return the object of the current process, creating it first after a fork."""
-        registry = self._registry()
+        registry = self._client.get()
         opened_by, wrapped = self._live
         if opened_by is not registry:  # The process has forked, or a test has begun or ended.
             wrapped = self._open(core_of(registry))
@@ -228,16 +228,14 @@ class BlockingWatch(_Recreated[ChangeQueue]):
     Iterate from one thread only. In a forked child, the watch restarts with the existing instances.
     """
 
+    _is_closed = False  # Not the queue's flag, because a fork or a test replaces the queue.
+
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> WatchEvent:
-        # Check the existing queue first, because ``_wrapped`` would reopen a closed watch in a
-        # forked child.
-        _, queue = self._live
-        if queue.is_closed:
+        if self._is_closed or self._client.is_closed or (watch := self._wrapped()).is_closed:
             raise StopIteration
-        watch = self._wrapped()
         if not watch.taken:
             client_loop_of(watch).wait(watch.fill())
         try:
@@ -279,6 +277,7 @@ class BlockingWatch(_Recreated[ChangeQueue]):
 
         Closing twice has no effect.
         """
+        self._is_closed = True
         _, queue = self._live
         queue.close()
 

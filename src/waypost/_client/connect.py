@@ -84,7 +84,6 @@ class Connector:
 
     def __init__(self, options: ConnectOptions | FromEnvironment[ConnectOptions]) -> None:
         self._options = options
-        self._is_default = isinstance(options, FromEnvironment)
         self._registry: Registry | None = None
         self._blocking: BlockingRegistry | None = None
 
@@ -97,7 +96,7 @@ class Connector:
     async def __aenter__(self) -> Registry:
         loop = asyncio.get_running_loop()
         self._registry = self._open(loop)
-        if self._is_default:
+        if isinstance(self._options, FromEnvironment):
             default_async_clients[self._registry] = loop
         return self._registry
 
@@ -112,7 +111,7 @@ class Connector:
             The client. Call its ``close`` method when done.
         """
         client = ForkSafeClient(self._open)
-        if self._is_default:
+        if isinstance(self._options, FromEnvironment):
             default_blocking_clients.add(client)
         return BlockingRegistry(client)
 

@@ -310,8 +310,8 @@ class ForkSafeClient[C: Client]:
         self._open_client = open_client
         self._locks: dict[bool, LockType] = {}
         """The lock for a process that gevent has patched (True), and for any other (False)."""
-        self._client: C | None = None
-        self._is_closed = False
+        self.opened: C | None = None
+        self.is_closed = False
         _open_holders.add(self)
 
     @property
@@ -330,27 +330,23 @@ class ForkSafeClient[C: Client]:
 
     def close(self) -> None:
         _open_holders.discard(self)
-        self._is_closed = True
+        self.is_closed = True
         self.replace(None)
-
-    @property
-    def opened(self) -> C | None:
-        return self._client
 
     def take(self) -> C | None:
         """Give up the client without closing it, so that the next use opens another one."""
         with self._lock:
-            client = self._client
-            self._client = None
+            client = self.opened
+            self.opened = None
         return client
 
     def replace(self, client: C | None) -> None:
         """Close the current client, and continue with one that ``take`` has returned."""
         unused = [self.take()]
-        if self._is_closed:
+        if self.is_closed:
             unused.append(client)
         else:
-            self._client = client
+            self.opened = client
 
         for old in filter(None, unused):
             with suppress(WaypostError):
@@ -358,15 +354,15 @@ class ForkSafeClient[C: Client]:
 
     def get(self) -> C:
         with self._lock:
-            if self._is_closed:
+            if self.is_closed:
                 raise Unavailable(CLOSED)
-            if self._client is None:
-                self._client = self._open_client()
-            return self._client
+            if self.opened is None:
+                self.opened = self._open_client()
+            return self.opened
 
     def abandon_in_child(self) -> None:
         self._locks = {}  # Another thread may have held the lock during the fork.
-        self._client = None
+        self.opened = None
 
 
 _open_holders: set[ForkSafeClient[Any]] = set()

@@ -35,7 +35,8 @@ def waypost_registry(
 
     During the test, calls to ``NAME.waypost`` and all clients without an explicit address use this
     registry, even those that were created at import time. The test fails if such a client cannot
-    move, because it is an open asyncio client or has already registered an instance.
+    move, because it is an open asyncio client or has already registered an instance. A gRPC
+    channel from import time follows only if ``waypost.grpc.channel`` has created it.
 
     The fixture points ``$WAYPOST`` at the registry, and ``$XDG_CACHE_HOME`` at a temporary
     directory so that clients do not write to ``~/.cache``.

@@ -131,6 +131,7 @@ URL = "http://orders.waypost/"
 plain = httpx.Client()
 adapted = httpx.Client(transport=waypost.httpx.Transport(waypost.Balancer()))
 consumer = waypost.ServiceConsumer("orders")
+get_echo = waypost.grpc.channel("echo").unary_unary("/t.T/Get")
 
 def test_first_mock_does_not_take_the_patches_away(mocked_send, waypost_registry):
     pass
@@ -160,6 +161,7 @@ def test_calls(waypost_registry, body):
             assert plain.get(URL).content == adapted.get(URL).content == body
             assert consumer.start().content == body
             call_grpc()
+            assert get_echo(body, timeout=10) == body
         finally:
             server.shutdown()
             echo.stop(0).wait()
@@ -200,6 +202,7 @@ client = waypost.connect().blocking()
 explicit = waypost.connect(os.environ["WAYPOST"]).blocking()
 orders = client.service("orders")
 assert orders.pick().port == 1
+watch = client.watch("orders")
 registry = waypost.ServiceRegistry()
 provider = waypost.ServiceProvider("provided", "http://127.0.0.1:2")
 app = waypost.asgi.registered(application, "hooked", linger=0)
@@ -225,10 +228,11 @@ def test_follows(waypost_registry, port):
         thread.join()
 
     assert [instance.port for instance in orders.instances] == [port]
+    assert next(watch).record.instance.port == port
     assert explicit.service("orders").pick().port == 1
 
 def test_afterwards():
-    assert orders.pick().port == 1
+    assert orders.pick().port == next(watch).record.instance.port == 1
     assert registry.get_services("orders") == ["http://127.0.0.1:1"]
 """,
     )
