@@ -135,7 +135,7 @@ LONG_OVER_HTTP = (
 # Every other read of the REST API is measured with the service ``ten`` and no query.
 _LISTED = [line.removeprefix("GET ").partition("?")[0] for line in (*OVER_HTTP, *LONG_OVER_HTTP)]
 OVER_HTTP |= {
-    f"GET {route.path.format(service='ten')}": None
+    f"GET {route.path.format(service='ten', id='t0')}": None
     for route in OPERATIONS
     if route.method == "GET"
     and not any(re.fullmatch(re.sub(r"{\w+}", "[^/]+", route.path), path) for path in _LISTED)
