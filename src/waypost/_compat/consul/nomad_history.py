@@ -31,7 +31,7 @@ class NomadHistory:
         self.former_owners = FormerOwners(node)
         self.check_ids = CheckIds(node)
         node.observers.on_applied.append(self._on_applied)
-        node.on_tick.append(self.former_owners.expire)
+        node.on_second.append(self.former_owners.expire)
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
         if applied.rechecked:  # Most entries change no check, and need not be searched.

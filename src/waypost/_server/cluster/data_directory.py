@@ -60,8 +60,8 @@ _BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMET
 _SEARCHED_MAX: Final = 10_000
 """The number of files searched for another registry, so that a large tree cannot delay a start."""
 
-CHECK_EVERY_S: Final = 0.25
-"""The interval between checks. A check costs one ``stat`` call for each of a few segments."""
+CHECK_EVERY_S: Final = 1.0
+"""The interval between checks. Each one wakes a thread, which is costly for an idle node."""
 _SEGMENTS: Final = "wal-*.log"
 _MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 

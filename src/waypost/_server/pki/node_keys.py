@@ -17,6 +17,7 @@ import secrets
 import ssl
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -222,7 +223,11 @@ class NodeKeys:
     @property
     def key_hash(self) -> bytes:
         """The SHA-256 of this node's public key, or b"" if the cluster has no secret."""
-        return b"" if self.present is None else key_hash(self.own_key.public_key())
+        return b"" if self.present is None else self._own_key_hash
+
+    @cached_property
+    def _own_key_hash(self) -> bytes:
+        return key_hash(self.own_key.public_key())
 
     @property
     def trusted(self) -> list[ClusterSecret]:

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from waypost._protocol.native.commands import Command
 from waypost._protocol.native.provider_wire import Outcomes
@@ -48,6 +48,9 @@ class Startup(NamedTuple):
     """True if this node creates or joins a new registry that must enable authentication first."""
     revision: Revision = 0
     """The revision that the node recovered from its data directory."""
+
+
+_SECOND_NS: Final = 1_000_000_000
 
 
 class Node:
@@ -95,6 +98,9 @@ class Node:
         """Callbacks that run after an identity or the security mode changes."""
         self.on_tick: list[Callable[[], None]] = []
         """Callbacks that run as part of the node's periodic work."""
+        self.on_second: list[Callable[[], None]] = []
+        """Callbacks for the periodic work that is not urgent. They run about once a second."""
+        self._second_ends_ns = 0
         self.on_stop: list[Callable[[], None]] = []
         """Callbacks that run when the node begins to stop, while its peers are still connected."""
         self.peers: PeerNodes
@@ -443,6 +449,10 @@ class Node:
         self.observers.tick(now)
         for callback in self.on_tick:
             self.problems.guard(callback)
+        if now >= self._second_ends_ns:
+            self._second_ends_ns = now + _SECOND_NS
+            for callback in self.on_second:
+                self.problems.guard(callback)
 
     def _check_leases(self) -> None:
         now_ns = self.clock()

@@ -38,8 +38,8 @@ Shows = Callable[[str], bool]
 FilteredFinder = Callable[[Shows, bool], Iterable[NodeProblem]]
 """A finder that also receives whether the reader may see private problems."""
 
-LOG_EVERY_NS: Final = 500_000_000
-"""How often the list is checked for changes to log.
+LOG_EVERY_NS: Final = 1_000_000_000
+"""How often the list is checked for changes to log. After a change, half of that time applies.
 
 A problem is logged once two consecutive checks have found it, so a normal election is not logged.
 """
@@ -289,6 +289,8 @@ class Problems:
             name = trouble.affected and (problem.service or problem.subject)
             log.warning("Resolved %s%s.", problem.kind, f": {name}" if name else "")
         self._gone = gone & self._open.keys()
+        if self._gone or self._seen != self._logged:
+            self._log_at_ns = now_ns + LOG_EVERY_NS // 2
 
     def _without_sign(self, current: Iterable[NodeProblem]) -> set[_Trouble]:
         """Return the open problems that do not go on, with any cause or under another kind."""

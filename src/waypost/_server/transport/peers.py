@@ -39,10 +39,11 @@ _REFUSALS_MAX: Final = 16
 Rejected peers keep retrying, and the limit covers all members of another cluster.
 """
 
-PING_S: Final = 0.25
+PING_S: Final = 0.5
 """The interval between pings on an idle connection.
 
 The interval is much shorter than ``DEAD_S``, so a few delayed pings do not cause a disconnect.
+It is no shorter than that of the health reports, which therefore make pings unnecessary.
 """
 DEAD_S: Final = 3.0
 """How long a peer may be silent before its incoming and outgoing connections are reset.

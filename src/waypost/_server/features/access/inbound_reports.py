@@ -266,7 +266,7 @@ class ProtectionProblems:
 
     def attach(self) -> None:
         node = self._node
-        node.on_tick.append(self._tick)
+        node.on_second.append(self._tick)
         node.on_stop.append(self._close)
         node.problems.add_filtered(self._problems)
 

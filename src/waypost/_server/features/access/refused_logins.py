@@ -32,9 +32,7 @@ RENEWAL_S: Final = 10
 """How long a workload may present an expired token. Many log in again only when it is refused."""
 IDENTITIES_MAX: Final = 1_000
 """The number of refused identities to track, which take about 2 ms to review."""
-_REVIEW_S: Final = 1
-"""The interval between reviews, which is short compared with any alert."""
-_RELAYED_S: Final = 5 * _REVIEW_S
+_RELAYED_S: Final = 5
 """How long a peer's problem lasts unless it is repeated, which allows for a busy peer."""
 
 _decode_problems: Final = msgspec.msgpack.Decoder(list[NodeProblem]).decode
@@ -62,7 +60,6 @@ class RefusedLogins:
         self._relayed: dict[str, tuple[NodeProblem, float]] = {}
         """The latest problem of any peer for each subject, and the time of its arrival."""
 
-        self._reviewed_s = -inf
         self._channel: Channel
 
     def attach(self, issuers: TrustedIssuers) -> None:
@@ -70,7 +67,7 @@ class RefusedLogins:
         self._channel = node.peers.channel("refused logins", self._take_relayed)
         self._registry.connection_tracker.on_expired_token.append(self._on_expired_token)
         issuers.on_expired_jwt.append(self._record)
-        node.on_tick.append(self._review)
+        node.on_second.append(self._review)
         node.problems.add(self._problems, is_private=True)
 
     def _now_s(self) -> float:
@@ -108,10 +105,6 @@ class RefusedLogins:
     def _review(self) -> None:
         """Forget outdated refusals, derive the problems from the others, and tell the peers."""
         now_s = self._now_s()
-        if now_s - self._reviewed_s < _REVIEW_S:
-            return
-
-        self._reviewed_s = now_s
         table = self._node.catalog.identities
         locked_out = list[str]()
         refused = list[str]()

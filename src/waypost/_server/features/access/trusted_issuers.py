@@ -34,7 +34,7 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from waypost._protocol.access.claims import select_claims
 from waypost._protocol.access.credentials import validate_jwt_size
@@ -64,8 +64,6 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable, WaypostError
-
-_SECOND_NS: Final = 1_000_000_000
 
 
 class _Candidate(NamedTuple):
@@ -205,13 +203,12 @@ class TrustedIssuers:
         self._issuers: dict[tuple[str, ...], Issuer] = {}
         self._import: asyncio.Future[None] | None = None
         """The import of the libraries of ``issuer_keys``, or None until a rule needs them."""
-        self._ticked_ns = node.clock()
         self._checks = SignatureChecks()
         self._log = RefusalLog(node.clock)
 
     def attach(self) -> None:
         """Keep the keys loaded in the background, and report the issuers that fail."""
-        self._node.on_tick.append(self._tick)
+        self._node.on_second.append(self._tick)
         self._node.problems.add(self._problems, is_private=True)
 
     async def verify(self, text: str, sender: str) -> _Choice:
@@ -431,11 +428,6 @@ class TrustedIssuers:
 
     def _tick(self) -> None:
         """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
-        now_ns = self._node.clock()
-        if now_ns - self._ticked_ns < _SECOND_NS:
-            return
-        self._ticked_ns = now_ns
-
         rules = self._node.catalog.identities.rules.values()
         if rules and not self._begin_import().done():
             return

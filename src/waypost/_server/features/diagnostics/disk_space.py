@@ -39,7 +39,7 @@ class DiskSpace:
     def attach(self) -> None:
         node = self._node
         if directory := node.settings.data_dir:
-            node.on_tick.append(lambda: self._tick(str(directory)))
+            node.on_second.append(lambda: self._tick(str(directory)))
             node.problems.add(self._problems)
 
     def _tick(self, directory: str) -> None:

@@ -330,7 +330,10 @@ class ServiceScan:
 
     def on_tick(self) -> None:
         """Continue the scan in the background."""
-        scheduler().run(self._spend_budget())
+        if self._pause_ticks:
+            self._rest()
+        else:
+            scheduler().run(self._spend_budget())
 
     def _spend_budget(self) -> Iterator[None]:
         """Perform the steps of one tick in batches, and let other work run before each batch."""
@@ -341,13 +344,13 @@ class ServiceScan:
             if not self._pause_ticks:
                 self._run_batch()
             if self._pause_ticks:  # The scan has finished, in this tick or in an earlier one.
-                self._pause_ticks -= 1
                 self._rest()
                 return
             budget -= _STEPS_PER_BATCH
 
     def _rest(self) -> None:
         """Count one tick of rest, and end the rest if it has been long enough."""
+        self._pause_ticks -= 1
         self._rested_ticks += 1
         if self._rested_ticks >= min(self._spent_steps // _STEPS_PER_REST_TICK, _REST_TICKS_MAX):
             self._resting.clear()

@@ -155,7 +155,7 @@ class SeenClients:
         """
         self.dns = DnsNeeds(node)
         self._expired_ns = clock()
-        node.on_tick.append(self._expire)
+        node.on_second.append(self._expire)
 
     def http_needs_of(self, identity: str) -> Needs:
         """Return the one ``Needs`` object that all HTTP requests of an identity share."""

@@ -357,7 +357,7 @@ def expire_tokens(node: Server, rule: TrustRule) -> None:
 
 @pytest.fixture
 def constant_review(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(refused_logins, "_REVIEW_S", 0)
+    monkeypatch.setattr("waypost._server.registry.node._SECOND_NS", 0)
 
 
 @pytest.mark.usefixtures("constant_review")

@@ -44,8 +44,6 @@ QUEUED_MAX: Final = 2_048
 """The number of waiting notifications. A tenant can have one for each of 1,024 rollouts."""
 REQUESTS_MAX: Final = 64
 """The number of concurrent requests. Changes are rare, so only webhooks that hang can reach it."""
-_REVIEW_NS: Final = 1_000_000_000
-"""How often the queues are checked for expiry and for a new coordinator, which is not urgent."""
 
 _Event = Literal[
     "started", "step", "paused", "resumed", "completed", "rolled_back", "aborted", "canceled"
@@ -101,8 +99,6 @@ class Notifications:
         self._queued = SharedLimit(QUEUED_MAX)
         self._slots = Slots(SharedLimit(REQUESTS_MAX))
         self._results = Counter(delivered=0, failed=0)
-        self._review_ns = 0
-        """The time of the next review of the outboxes."""
 
         self._channel: Channel
 
@@ -111,7 +107,7 @@ class Notifications:
         self._channel = node.peers.channel("rollout-notified", self._exchange_finished)
         self._queue_changes(node.catalog.routing_rules, is_starting=True)
         node.observers.on_services_changed.append(self._queue_changes)
-        node.on_tick.append(self._review)
+        node.on_second.append(self._review)
         node.on_stop.append(self._stop)
 
     def metrics(self) -> list[Metric]:
@@ -180,14 +176,10 @@ class Notifications:
 
     def _review(self) -> None:
         """Start to send if this node has become the coordinator, and remove expired outboxes."""
-        if not self._outboxes or self._node.clock() < self._review_ns:
-            return
-        self._review_ns = self._node.clock() + _REVIEW_NS
-        now_ms = self._now_ms
         for service, outbox in list(self._outboxes.items()):
             if outbox.queue:
                 self._start(service, outbox)
-            if outbox.task is None and now_ms > outbox.expires_ms:
+            if outbox.task is None and self._now_ms > outbox.expires_ms:
                 self._finish(outbox, self._node.revision)
                 del self._outboxes[service]
 
