@@ -365,6 +365,7 @@ class LiveView:
         self.watch_id = 0
         self.missing_sites = None
         self.view.mark_disconnected()
+        self._context.cache.hurry(self.service)
         self.note_whether_current()
         self.subscribers.weigh_pools({})
         if self._hold_timer is not None:

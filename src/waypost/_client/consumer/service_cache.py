@@ -3,8 +3,9 @@
 The in-memory cache serves this process, and the disk cache serves processes that start during an
 outage. There is one file per registry and service, which is replaced atomically. A service is
 written as soon as it is first loaded, because the process may exit without closing its client.
-Later changes are written at most once per second. Files are not synced, because losing the cache is
-harmless. Their number and size are limited, and the oldest files are removed first.
+Later changes are written at most once per second, and less often for a large service unless its
+watch is lost. Files are not synced, because losing the cache is harmless. Their number and size are
+limited, and the oldest files are removed first.
 
 An entry is not replaced by one with an older revision, even if another process wrote it (see
 ``successor``). The exception is a registry that has lost writes, so that its revision has gone
@@ -53,6 +54,9 @@ WRITE_AFTER_S: Final = 1.0
 
 The delay combines a burst of changes into a single write.
 """
+RECORDS_PER_S: Final = 500
+"""The rate at which a service's file is rewritten at most, so that a change costs the same in a
+service of any size."""
 FLUSH_S: Final = 0.25
 """How long the first use of a service waits for its file.
 
@@ -142,6 +146,8 @@ class ServiceCache:
         """The entries for configured instances, which take precedence over the registry's."""
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
         """A function that builds the entry, for each service that has changed since its write."""
+        self._resting_until: dict[ServiceName, float] = {}
+        """The event loop's time before which a recently written service is not written again."""
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
         self._flushed: set[ServiceName] = set()
@@ -238,6 +244,10 @@ class ServiceCache:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(WRITE_AFTER_S, self._start_writing)
 
+    def hurry(self, service: ServiceName) -> None:
+        """Write even a large service's pending changes soon, because an outage may have begun."""
+        self._resting_until.pop(service, None)
+
     async def flush_once(self, service: ServiceName) -> None:
         """Write a service's first entry now, and wait up to ``FLUSH_S`` for the write."""
         if (
@@ -248,6 +258,7 @@ class ServiceCache:
             return
 
         self._flushed.add(service)
+        self.hurry(service)
         # Python raises RuntimeError for a new thread during shutdown. ``close`` writes the entry.
         with contextlib.suppress(TimeoutError, RuntimeError):
             async with asyncio.timeout(FLUSH_S):
@@ -265,24 +276,28 @@ class ServiceCache:
             self._timer.cancel()
         await self._written()
         # Write synchronously, because new threads may not start during interpreter shutdown.
-        self._write(self._due_entries())
+        self._write([make() for make in self._due.values()])
         self._due.clear()
 
     def _start_writing(self) -> None:
-        """Write the due entries in a thread, or try again later if a write is still running."""
+        """Write the due entries in a thread. Those that cannot be written yet remain due."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
-        if self._writing is not None and not self._writing.done():
-            self._timer = asyncio.get_running_loop().call_later(WRITE_AFTER_S, self._start_writing)
-            return
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        resting = {name: until for name, until in self._resting_until.items() if until > now}
+        self._resting_until = resting
 
-        entries = self._due_entries()
-        self._writing = run_in_thread(lambda: self._write(entries), "waypost cache")
-        self._due.clear()
-
-    def _due_entries(self) -> list[CachedService]:
-        return [make() for make in self._due.values()]
+        ready = [service for service in self._due if service not in resting]
+        if ready and (self._writing is None or self._writing.done()):
+            entries = [self._due[service]() for service in ready]
+            self._writing = run_in_thread(lambda: self._write(entries), "waypost cache")
+            for service, entry in zip(ready, entries, strict=True):
+                del self._due[service]
+                resting[service] = now + len(entry.records) / RECORDS_PER_S
+        if self._due:
+            self._timer = loop.call_later(WRITE_AFTER_S, self._start_writing)
 
     # Files
 

@@ -15,6 +15,7 @@ from waypost._client.connect import connect
 from waypost._client.consumer import service_cache
 from waypost._client.consumer.cached_service import CachedService
 from waypost._client.consumer.service_cache import ServiceCache
+from waypost._client.registry import core_of
 from waypost._os.cache_files import directory_default
 from waypost._protocol.native import wire
 from waypost.errors import Unavailable
@@ -159,6 +160,39 @@ async def test_rapid_changes_cause_one_write(
     assert len(entries) == 1
     await cache.close()
     assert len(entries) == 1
+
+
+async def test_large_service_is_rewritten_rarely_but_when_an_outage_begins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_cache, "WRITE_AFTER_S", 0.01)
+    monkeypatch.setattr(service_cache, "RECORDS_PER_S", 0.001)
+    address = await fill_cache(tmp_path, port := free_port())
+
+    def stored(service: str = "orders") -> list[int]:
+        recalled = ServiceCache(tmp_path, cache._registry).recall(service)
+        return [each.instance.port for each in recalled.entry.records] if recalled else []
+
+    async with connect(address, cache_dir=tmp_path) as registry:
+        cache = core_of(registry).cache
+        async with scripted(port) as node:
+            watches = list[tuple[Peer, int]]()
+            node.responders[wire.WATCH] = lambda peer, number, _: watches.append((peer, number))
+            watch = registry.watch("orders")
+            await wait_until(lambda: watches, "the watch has begun")
+            peer, number = watches[0]
+            peer.send(wire.SNAPSHOT, number, wire.Snapshot(5, [record("o1", port=2, revision=5)]))
+            while (await anext(watch)).record.instance.port != 2:
+                pass
+            await wait_until(lambda: stored() == [2], "the first entry is written")
+
+            peer.send(wire.SNAPSHOT, number, wire.Snapshot(6, [record("o1", port=3, revision=6)]))
+            assert (await anext(watch)).record.instance.port == 3
+            cache.remember(cache.new_entry("web", "c1", 1, [record("w1", service="web")]))
+            await wait_until(lambda: stored("web"), "another service is written")
+            assert stored() == [2]
+
+        await wait_until(lambda: stored() == [3], "the change is written")
 
 
 def test_default_directory_follows_xdg_cache_home(
