@@ -28,6 +28,7 @@ class StallMeter:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.longest = 0.0
+        self.total = 0.0
         self._clock = clock
 
     def __enter__(self) -> Self:
@@ -47,6 +48,7 @@ class StallMeter:
 
     def _record(self) -> None:
         now = self._clock()
+        self.total += now - self._last
         self.longest, self._last = max(self.longest, now - self._last), now
 
 

@@ -4,8 +4,11 @@ Source: Consul's documentation of the KV store, and ``agent/kvs_endpoint`` in Co
 """
 
 import re
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 from urllib.parse import urlencode
 
@@ -20,7 +23,7 @@ from waypost._protocol.native.commands import DropKey, PutKey
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively
+from waypost._server.runtime.chunking import CHUNK_BYTES
 from waypost.errors import UnknownLockSession
 from waypost.model import Revision
 from waypost.model._limits import VALUE_BYTES_MAX
@@ -30,6 +33,8 @@ _UINT64_MAX: Final = 2**64 - 1
 """The largest value that Consul accepts for ``flags`` and ``cas``."""
 _NO_CAS: Final = -1
 """The ``cas`` of a write that does not depend on the key's revision."""
+_LAST_CHARACTER: Final = "\U0010ffff"
+_key_of_pair: Final = attrgetter("key")
 
 
 class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True):
@@ -143,32 +148,29 @@ async def _pair(call: Call) -> list[bytes]:
 
 
 async def _pairs(call: Call) -> list[bytes]:
-    return await encode_array(None if pair is None else pair_view(pair) for pair in _under(call))
+    pairs = call.reads.catalog.keys.under(call.full_key(call.rest))
+    return await encode_array(map(pair_view, pairs))
 
 
 async def _names(call: Call) -> list[bytes]:
-    """List the keys under a prefix, truncating each key at the first separator after the prefix."""
     # Consul also accepts the misspelled parameter.
     separator = call.query.one("separator") or call.query.one("seperator")
-    names: dict[str, None] = {}  # The keys form an ordered set.
-    async for pair in cooperatively(_under(call)):
-        if pair is not None:
-            key = short_key(pair.key)
-            end = key.find(separator, len(call.rest)) if separator else -1
-            name = key if end < 0 else key[: end + len(separator)]
-            names[name] = None
-    return await encode_array(names)
+    prefix = call.full_key(call.rest)
+    names = _truncated(call.reads.catalog.keys.chunks_under(prefix), len(prefix), separator)
+    return await encode_array(short_key(name) for name, _ in groupby(names))
 
 
-def _under(call: Call) -> Iterator[Pair | None]:
-    """Yield the pairs under the requested prefix that the client may read.
-
-    The catalog removes the other keys from each chunk, which can leave many chunks empty. None is
-    yielded after every chunk, so that the caller can let other tasks run even then.
-    """
-    for chunk in call.reads.catalog.keys.chunks_under(call.full_key(call.rest)):
-        yield from chunk
-        yield None
+def _truncated(chunks: Iterable[list[Pair]], start: int, separator: str) -> Iterator[str]:
+    """Yield the keys up to their first separator after ``start``. A folder may repeat."""
+    for chunk in chunks:
+        at = 0
+        while at < len(chunk):
+            name = chunk[at].key
+            at += 1
+            if separator and (end := name.find(separator, start)) >= 0:
+                name = name[: end + len(separator)]
+                at = bisect_right(chunk, name + _LAST_CHARACTER, at, key=_key_of_pair)
+            yield name
 
 
 def _check_conflict(query: ConsulQuery, *names: str) -> None:

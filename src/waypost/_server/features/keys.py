@@ -34,7 +34,6 @@ from waypost._protocol.native.commands import (
     ReadKey,
     Transact,
 )
-from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
@@ -45,6 +44,7 @@ from waypost._server.registry.auth.principals import (
     visible_identities,
 )
 from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.views.filtered_catalog import readable_chunks
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.tenants import describe, fair_room, tenant_of
@@ -116,11 +116,8 @@ class KeyOperations:
             namespaces = [identity.grants.namespace] if patterns else []
 
         async for namespace in cooperatively(namespaces):
-            chunks = self._node.catalog.keys.chunks_under(full_key("", namespace))
-            async for chunk in cooperatively(chunks):
-                if any(may(identity, ReadKey(pair.key)) for pair in chunk):
-                    yield namespace
-                    break
+            if any(readable_chunks(self._node.catalog.keys, identity, full_key("", namespace))):
+                yield namespace
 
     def holder_of(self, pair: Pair) -> LockHolder | None:
         """Describe who has locked a readable key, if the principal may see that identity."""

@@ -9,7 +9,8 @@ from tests.support.nodes import LocalServer
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_stalls import fill
-from waypost._protocol.native.commands import PutKey, SetHealth
+from waypost._protocol.access.identities import Grants, sha256_of, token_of
+from waypost._protocol.native.commands import PutIdentity, PutKey, SetHealth
 
 pytestmark = pytest.mark.slow
 
@@ -51,3 +52,33 @@ async def test_filter_with_many_patterns_is_rejected(server: LocalServer) -> Non
     response = await server.request("/v1/health/service/web", 400, params={"filter": expression})
 
     assert "more than 8 'matches' terms" in response.text
+
+
+@pytest.mark.grants("admin")
+@pytest.mark.parametrize(
+    ("grant", "path", "length"),
+    [
+        ("*", "app/?keys&separator=/", 2),
+        ("app/big/*", "app/?keys&separator=/", 1),
+        ("app/small", "app/?keys", 1),
+        ("app/small", "app/?recurse", 1),
+    ],
+)
+async def test_short_listing_takes_no_steps_for_the_other_keys(
+    server: LocalServer, grant: str, path: str, length: int
+) -> None:
+    token = token_of(b"v" * 32)
+    await server.registry.write_setting(
+        [PutIdentity("viewer", Grants(keys_read=(grant,)), sha256_of(token))]
+    )
+    await server.registry.write([PutKey("/app/small", b"")])
+
+    steps = []
+    for count in 10, 20, 5_000:  # The first request also opens the connection.
+        await server.registry.write([PutKey(f"/app/big/{n}", b"") for n in range(count)])
+        with count_steps() as meter:
+            response = await server.request(f"/v1/kv/{path}", headers={"X-Consul-Token": token})
+        assert len(response.json()) == length
+        steps.append(meter.total)
+
+    assert steps[2] - steps[1] < 5_000

@@ -6,7 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from waypost._protocol.access.identities import Grants, Identity
+from waypost._protocol.native.commands import ReadKey
+from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, TOMBSTONES_MAX, KeyTable, Pair
+from waypost._server.registry.views.filtered_catalog import readable_chunks
 
 pytestmark = pytest.mark.slow
 
@@ -128,3 +132,40 @@ def test_prefix_revision_rises_with_every_change(
             assert prefix.startswith(nearest)
             assert content_of(keys, nearest) or not keys
             assert nearest == prefix or not content_of(keys, prefix[: len(nearest) + 1])
+
+
+@given(STEPS)
+def test_revision_of_a_prefix_does_not_depend_on_the_chunks(steps: list[tuple[str, str]]) -> None:
+    def revisions(chunk_max: int) -> list[int]:
+        keys, found = KeyTable(), list[int]()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("waypost._server.catalog.tables.keys._CHUNK_MAX", chunk_max)
+            for revision, (operation, key) in enumerate(steps, 1):
+                if operation == "put":
+                    keys.put(pair(key, revision))
+                else:
+                    (keys.drop if operation == "drop" else keys.drop_under)(key, revision)
+                found += map(keys.revision_under, PREFIXES)
+        return found
+
+    assert revisions(1) == revisions(2) == revisions(100)
+
+
+PATTERNS = [f"{n}{key}{end}" for n in ("", "*/") for key in ("", *KEY_NAMES) for end in ("", "*")]
+
+
+@given(st.lists(st.sampled_from(PATTERNS), max_size=5), st.sampled_from(["", "n"]), KEYS)
+def test_viewer_gets_exactly_the_readable_keys(patterns: list[str], own: str, after: str) -> None:
+    keys = KeyTable()
+    for name in KEY_NAMES:
+        keys.put(pair(f"/{name}", 1))
+        keys.put(pair(f"n/{name}", 1))
+    grants = Grants(keys=tuple(patterns[:2]), keys_read=tuple(patterns[2:]), namespace=own)
+    viewer = Identity("viewer", grants, 1)
+
+    for prefix in "", *(f"{n}/{each}" for n in ("", "n") for each in PREFIXES):
+        readable = [key for key in listed(keys, prefix) if may(viewer, ReadKey(key))]
+        for start in "", f"/{after}", f"n/{after}":
+            chunks = readable_chunks(keys, viewer, prefix, start)
+            found = [each.key for chunk in chunks for each in chunk]
+            assert found == [key for key in readable if key > start]

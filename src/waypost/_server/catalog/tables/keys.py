@@ -22,7 +22,7 @@ keys.
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from operator import attrgetter
 from typing import Final
 
@@ -72,6 +72,7 @@ class KeyTable:
         "_by_key",
         "_chunks",
         "_held",
+        "_latest",
         "_starts",
         "_tombstone_keys",
         "_tombstones",
@@ -97,6 +98,8 @@ class KeyTable:
         self._starts: list[str] = []
         """The lower bound of each chunk's keys. After a deletion, that key may no longer exist."""
         self._chunks: list[list[Pair]] = []
+        self._latest: list[Revision] = []
+        """The highest revision in each chunk, or 0 if a change has made it unknown."""
         self._held: dict[str, dict[str, None]] = {}
         """The locked keys, by the id of the lock session that holds them."""
         self._tombstones: dict[str, Revision] = {}
@@ -119,16 +122,19 @@ class KeyTable:
 
         The keys up to and including ``after`` are left out.
         """
-        parts: list[list[Pair]] = []
+        ranges = self._ranges_under(prefix, after)
+        return [self._chunks[number][low:high] for number, low, high in ranges]
+
+    def _ranges_under(self, prefix: str, after: str = "") -> Iterator[tuple[int, int, int]]:
+        """Yield the number of each chunk that may have matching keys, and their slice."""
         for number in range(self._first_chunk_for(max(prefix, after)), len(self._chunks)):
             chunk = self._chunks[number]
             low, high = _range_under(chunk, prefix)
             if after:
                 low = bisect_right(chunk, after, low, high, key=_key_of)
-            parts.append(chunk[low:high])
+            yield number, low, high
             if high < len(chunk):  # A key beyond the prefix follows, so no later chunk matches.
                 break
-        return parts
 
     def namespaces(self, start: str = "") -> Iterator[str]:
         """Yield the namespaces that have keys from ``start`` onward, in key order.
@@ -157,10 +163,18 @@ class KeyTable:
         """Return the revision of the latest change under a prefix."""
         if not prefix:
             return self.revision
-        latest = max(map(_revision_of, self.under(prefix)), default=0)
+        latest = max(starmap(self._latest_in, self._ranges_under(prefix)), default=0)
         if not latest:  # The prefix has no keys.
             return self.revision
         return max(latest, self._latest_tombstone_under(prefix), self.forgotten)
+
+    def _latest_in(self, number: int, low: int, high: int) -> Revision:
+        chunk = self._chunks[number]
+        if high - low < len(chunk):
+            return max(map(_revision_of, chunk[low:high]), default=0)
+        if not self._latest[number]:
+            self._latest[number] = max(map(_revision_of, chunk))
+        return self._latest[number]
 
     def has_changed_under(self, prefix: str, revision: Revision) -> bool:
         """Return True if any key under a prefix may have changed after the given revision."""
@@ -184,13 +198,13 @@ class KeyTable:
 
     def _latest_tombstone_under(self, prefix: str) -> Revision:
         """Return the revision of the latest tombstone under a prefix, or 0 if there is none."""
-        latest = 0
-        for at in range(bisect_left(self._tombstone_keys, prefix), len(self._tombstone_keys)):
-            key = self._tombstone_keys[at]
-            if not key.startswith(prefix):
-                break
-            latest = max(latest, self._tombstones[key])
-        return latest
+        keys = self._tombstone_keys[self._tombstones_under(prefix)]
+        return max(map(self._tombstones.__getitem__, keys), default=0)
+
+    def _tombstones_under(self, prefix: str) -> slice:
+        keys = self._tombstone_keys
+        low = bisect_left(keys, prefix)
+        return slice(low, bisect_left(keys, True, low, key=lambda key: not key.startswith(prefix)))
 
     # Modification
 
@@ -205,6 +219,7 @@ class KeyTable:
             if not self._chunks:
                 self._chunks.append([])
                 self._starts.append(key)
+                self._latest.append(0)
             number = 0
             self._starts[0] = key
 
@@ -224,6 +239,7 @@ class KeyTable:
             half = len(chunk) // 2
             self._chunks[number : number + 1] = [chunk[:half], chunk[half:]]
             self._starts.insert(number + 1, chunk[half].key)
+            self._latest.insert(number + 1, 0)
 
     def drop(self, key: str, revision: Revision) -> None:
         if self.find(key) is not None:
@@ -246,12 +262,10 @@ class KeyTable:
         return [pair.key for pair in removed]
 
     def _drop_tombstones_under(self, prefix: str) -> None:
-        low = bisect_left(self._tombstone_keys, prefix)
-        high = low
-        while high < len(self._tombstone_keys) and self._tombstone_keys[high].startswith(prefix):
-            del self._tombstones[self._tombstone_keys[high]]
-            high += 1
-        del self._tombstone_keys[low:high]
+        under = self._tombstones_under(prefix)
+        for key in self._tombstone_keys[under]:
+            del self._tombstones[key]
+        del self._tombstone_keys[under]
 
     def _remove_under(self, prefix: str) -> list[Pair]:
         """Remove and return all pairs whose keys start with ``prefix``."""
@@ -269,10 +283,10 @@ class KeyTable:
             elif rest := chunk[:low] + chunk[high:]:
                 chunks[number] = rest
                 starts[number] = rest[0].key
+                self._latest[number] = 0
                 number += 1
             else:  # The whole chunk matches. The next chunk moves up to this number.
-                del chunks[number]
-                del starts[number]
+                del chunks[number], starts[number], self._latest[number]
 
             if high < len(chunk):  # A key beyond the prefix follows, so no later chunk matches.
                 break
@@ -286,10 +300,11 @@ class KeyTable:
         chunk = self._writable_chunk(number)
         self._unindex(chunk.pop(bisect_left(chunk, key, key=_key_of)))
         if not chunk:
-            del self._chunks[number], self._starts[number]
+            del self._chunks[number], self._starts[number], self._latest[number]
 
     def _writable_chunk(self, number: int) -> list[Pair]:
         """Return a chunk for modification, copying it first if a snapshot is in progress."""
+        self._latest[number] = 0
         if self.is_read:
             self._chunks[number] = self._chunks[number].copy()
         return self._chunks[number]
@@ -337,6 +352,8 @@ class KeyTable:
 def _range_under(chunk: list[Pair], prefix: str) -> tuple[int, int]:
     """Return the start and the end of the slice of a chunk whose keys start with ``prefix``."""
     low = bisect_left(chunk, prefix, key=_key_of)
+    if chunk[-1].key.startswith(prefix):
+        return low, len(chunk)
     # From ``low`` on, the matching keys come first, so a binary search finds the first other key.
     # The key function gives False for matching keys and True for the rest.
     high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))

@@ -20,10 +20,11 @@ the checks of a service if it may run ``Deregister`` for that service.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import chain
 
 from msgspec import structs
 
-from waypost._protocol.access.identities import Identity
+from waypost._protocol.access.identities import Identity, key_patterns
 from waypost._protocol.access.key_names import quoted_key
 from waypost._protocol.calls.call_settings import CallSettings
 from waypost._protocol.health_checks import (
@@ -187,6 +188,35 @@ def _without_secrets(state: CheckState) -> CheckState:
     return structs.replace(state, check=check, output="")
 
 
+def readable_chunks(
+    keys: KeyReader, identity: Identity, prefix: str, after: str = ""
+) -> Iterable[list[Pair]]:
+    """Return ``keys.chunks_under`` without the keys that an identity may not read.
+
+    Within a namespace, this follows the grants, so the hidden keys cost nothing.
+    """
+    if "/" not in prefix:
+        chunks = keys.chunks_under(prefix, after)
+        return ([pair for pair in chunk if may(identity, ReadKey(pair.key))] for chunk in chunks)
+    if may(identity, ReadKey(prefix, is_prefix=True)):
+        return keys.chunks_under(prefix, after)
+
+    grants = identity.grants
+    patterns = key_patterns(grants.keys + grants.keys_read, grants.namespace, prefix)
+    readable = list[list[Pair]]()
+    covered: tuple[str, ...] = ()
+    # In this order, a pattern with a wildcard comes directly before those that it includes.
+    for start, is_exact in sorted({(p.removesuffix("*"), not p.endswith("*")) for p in patterns}):
+        if not start.startswith(prefix) or start.startswith(covered):
+            continue
+        if not is_exact:
+            covered = (start,)
+            readable += keys.chunks_under(start, after)
+        elif start > after and (pair := keys.find(start)):
+            readable.append([pair])
+    return readable
+
+
 class FilteredKeys:
     def __init__(self, whole: KeyReader, identity: Identity, needs: Needs) -> None:
         self._needs = needs
@@ -201,13 +231,11 @@ class FilteredKeys:
         return self._whole.find(key)
 
     def under(self, prefix: str) -> Iterator[Pair]:
-        self._needs.add(READ_KEYS, prefix)
-        return (pair for pair in self._whole.under(prefix) if self._shows(pair.key))
+        return chain.from_iterable(self.chunks_under(prefix))
 
     def chunks_under(self, prefix: str, after: str = "") -> Iterable[list[Pair]]:
         self._needs.add(READ_KEYS, prefix)
-        chunks = self._whole.chunks_under(prefix, after)
-        return ([pair for pair in chunk if self._shows(pair.key)] for chunk in chunks)
+        return readable_chunks(self._whole, self._identity, prefix, after)
 
     def revision_under(self, prefix: str) -> Revision:
         return self._whole.revision_under(prefix)
@@ -217,9 +245,6 @@ class FilteredKeys:
 
     def nearest(self, prefix: str) -> str:
         return self._whole.nearest(prefix)
-
-    def _shows(self, key: str) -> bool:
-        return may(self._identity, ReadKey(key))
 
 
 class FilteredLockSessions:
