@@ -137,7 +137,8 @@ class Peer:
                         raise EOFError
                     self._unread = self._frames.feed(chunk)
                 kind, frame_id, body = self._unread.pop(0)
-                if not self.responds_to_pings or kind not in (wire.PING, wire.GOING):
+                is_routine = kind in (wire.PING, wire.GOING, wire.LEADING)
+                if not (self.responds_to_pings and is_routine):
                     return kind, frame_id, body
                 if kind == wire.PING:
                     self.send_frame(wire.PONG, frame_id)

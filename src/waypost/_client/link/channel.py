@@ -132,8 +132,8 @@ class Channel:
         # Moving to another node while connected
         self.node_search = NodeSearch(self._failover, self._open_connection, random)
         self._old_connections: set[NodeConnection] = set()
-        self._leave_request: asyncio.Future[None] = self._loop.create_future()
-        """Done from a call of ``leave`` until that has been handled."""
+        self._leave_request: asyncio.Future[bool] = self._loop.create_future()
+        """Done from a call of ``leave`` until that has been handled. Holds ``if_replaced``."""
         self._spread_timer: asyncio.TimerHandle | None = None
 
     def open(self, listener: ChannelListener) -> None:
@@ -267,13 +267,14 @@ class Channel:
 
     # Controlling the background task
 
-    def leave(self) -> None:
+    def leave(self, *, if_replaced: bool = False) -> None:
         """Request a failover to another node, if one is available.
 
-        This is called if the node is stopping or silent, or if requests to it keep failing.
+        This is called if the node is stopping or silent, or if requests to it keep failing. With
+        ``if_replaced``, the client leaves only a late leader that the other nodes have replaced.
         """
         if not self._leave_request.done():
-            self._leave_request.set_result(None)
+            self._leave_request.set_result(if_replaced)
 
     def suspend(self, why: str) -> None:
         """Drop the connection, and stay disconnected until ``resume`` is called."""
@@ -385,7 +386,13 @@ class Channel:
                 if connection.closed.done():
                     break
 
-                successor = await self.node_search.find_successor(connection)
+                if self._leave_request.result() and not connection.is_going_away:
+                    self._leave_request = self._loop.create_future()
+                    successor = await self.node_search.replace_leader(connection)
+                    if successor is None:
+                        continue
+                else:
+                    successor = await self.node_search.find_successor(connection)
                 if successor is None:
                     await self._back_off(connection)
                 else:
@@ -432,6 +439,7 @@ class Channel:
         self._leave_request = self._loop.create_future()
         connection.on_going = self.leave
         connection.on_silent = self.leave
+        connection.on_late = partial(self.leave, if_replaced=True)
         connection.on_nodes = partial(self._learn_nodes, connection)
 
         self._failover.moved(connection.address)
@@ -494,7 +502,7 @@ class Channel:
 
         def close_old(_responses: object = None) -> None:
             deadline.cancel()
-            if old.is_silent:
+            if old.is_silent or old.is_late:
                 old.abort("failed over from an unresponsive node")
             else:
                 old.retire(RETIRE_S)

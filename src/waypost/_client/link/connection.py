@@ -156,6 +156,7 @@ class NodeConnection(asyncio.Protocol):
         self.on_event: FrameHandler = _ignore
         self.on_written: OnWritten = _ignore_written
         self.on_silent: Callable[[], None] = _nothing
+        self.on_late: Callable[[], None] = _nothing
         self.on_going: Callable[[], None] = _nothing
         self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
         """Called with the addresses that the node advertises."""
@@ -172,6 +173,7 @@ class NodeConnection(asyncio.Protocol):
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._liveness = Liveness(self.opened_at)
         self._check_timer: asyncio.TimerHandle | None = None
+        self._late_since: float | None = None  # Limits ``on_late`` to one call for each silence.
         self._is_retiring = False
         self._why = ""
         """The reason why the connection is closing or closed, or "" before that."""
@@ -215,14 +217,19 @@ class NodeConnection(asyncio.Protocol):
         if kind == wire.DRAIN:
             self._drains.add(future)
             future.add_done_callback(self._drains.discard)
-        self.send_frame(kind, request_id, body)
+        self._send_request(kind, request_id, body)
         return future
 
     def send_write(self, write_id: int, body: bytes) -> None:
         """Send a write request. The response is passed to the ``on_written`` callback."""
         if self.is_open:
             self._write_ids.add(write_id)
-            self.send_frame(wire.WRITE, write_id, body)
+            self._send_request(wire.WRITE, write_id, body)
+
+    def _send_request(self, kind: int, frame_id: int, body: bytes) -> None:
+        self.send_frame(kind, frame_id, body)
+        if self._liveness.note_request(self._loop.time()):
+            self._schedule_check()
 
     def send_frame(self, kind: int, frame_id: int, body: bytes = b"") -> None:
         """Queue a frame for sending, or drop it if the connection is closed."""
@@ -248,6 +255,11 @@ class NodeConnection(asyncio.Protocol):
     def is_silent(self) -> bool:
         """Whether a response to a ping is overdue."""
         return self._liveness.is_silent(self._loop.time())
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the node was the leader, and has left a request and a ping unanswered."""
+        return self._liveness.is_late(self._loop.time())
 
     @property
     def last_contact_at(self) -> float:
@@ -372,6 +384,8 @@ class NodeConnection(asyncio.Protocol):
             self.on_going()
         elif kind == wire.NODES:
             self.on_nodes(wire.decode_nodes(body))
+        elif kind == wire.LEADING:
+            self._liveness.is_leader = wire.decode_flag(body)
         elif kind == wire.MOVED:
             self.on_moved()
         elif kind == wire.SUPERSEDED:
@@ -448,6 +462,9 @@ class NodeConnection(asyncio.Protocol):
             return
         if self.is_silent:
             self.on_silent()
+        elif self.is_late and self._late_since != self.last_contact_at:
+            self._late_since = self.last_contact_at
+            self.on_late()
 
         if not self._requests and not self._write_ids:
             liveness.become_idle_if_safe(self.lease_ms)

@@ -13,12 +13,18 @@ process wakes up less often. If the last data arrives at 0 s, these are the time
     2 s     4.5 s   The client considers the node silent, and looks for another one.
     5 s     7.5 s   The client considers the node dead, and closes the connection.
 
+A request to the leader does not wait that long. If nothing arrives for 0.25 s, the client sends a
+ping, and after 0.5 s, the leader is *late*. That is too soon to tell a busy node from a failed one,
+so the client only asks another node whether the leader has been replaced (see ``node_search``).
+Nobody could answer such a question about a follower, so a follower is never late.
+
 The client's own process can stall too, and then does not read the node's data. The time by which a
 periodic check runs late therefore does not count as silence.
 
 This module performs no I/O. All times are in seconds on the event loop's clock.
 """
 
+import math
 from typing import Final
 
 from waypost._protocol.native import wire
@@ -28,6 +34,20 @@ SILENT_PINGS: Final = 2
 
 The client sends a ping after one interval, and then allows one more interval for the response.
 """
+LATE_PINGS: Final = 0.25
+"""The number of ping intervals after which a request to the leader causes a ping.
+
+The leader has at least as long again to respond. Together, that is enough for an election.
+"""
+SLOW_FACTOR: Final = 2
+"""The leader may take this many times as long for that ping as for its slowest recent response.
+
+The clients of a busy or distant leader therefore do not load the other nodes with their questions.
+"""
+SLOW_MEMORY_S: Final = 20.0
+"""How long a slow response counts as recent."""
+# Every timer is a little late. If that counted as a stall, a check would move its own deadline.
+_TIMER_SLACK_S: Final = 0.005
 IDLE_PINGS: Final = 2.5
 """The number of ping intervals by which an idle connection delays its ping and its deadlines.
 
@@ -53,6 +73,8 @@ class Liveness:
         self.last_ping_at = now
         self.expects_data = False
         """Whether the client has asked for something since it last received data."""
+        self.is_leader = False
+        """Whether the node leads a cluster, according to its latest report."""
 
         self._ping_ms = wire.PING_MS
         self._deadline_ms = wire.DEADLINE_MS
@@ -64,11 +86,17 @@ class Liveness:
         """How much of the silence does not count because the connection is idle. 0 while busy."""
         self._check_due_at = 0.0
 
+        # The time of the first request since the last data, moved forward like ``_silent_since``.
+        self._asked_at: float | None = None
+        self._slowest_s = 0.0
+        self._slowest_at = now
+
     def start(self, welcome: wire.Welcome, now: float) -> None:
         """Adopt the intervals from the node's handshake. The first check is due at once."""
         self._ping_ms = welcome.ping_ms
         self._deadline_ms = welcome.deadline_ms
         self._check_due_at = now
+        self.is_leader = bool(welcome.members) and welcome.leader == welcome.node
 
     # Silence
 
@@ -78,9 +106,31 @@ class Liveness:
         self._silent_since = now
         self.expects_data = False
 
+        if self._asked_at is not None:
+            waited_s = now - self._asked_at
+            if waited_s >= self._slowest_s:
+                self._slowest_s, self._slowest_at = waited_s, now
+            self._asked_at = None
+
+    def note_request(self, now: float) -> bool:
+        """Record a request, and return True if it needs an earlier check than the planned one."""
+        if self._asked_at is not None:
+            return False
+        self._asked_at = now
+        if now - self._slowest_at > SLOW_MEMORY_S:
+            self._slowest_s = 0.0
+        return self.is_leader and self._check_due_at > self._early_ping_at
+
     def discount_stall(self, now: float) -> None:
         """Exclude the time by which the current check is late from the node's silence."""
-        self._silent_since += now - self._check_due_at
+        stalled_s = now - self._check_due_at
+        self._silent_since += stalled_s
+        if self._asked_at is not None and stalled_s > _TIMER_SLACK_S:
+            self._asked_at = min(self._asked_at + stalled_s, now)
+
+    def is_late(self, now: float) -> bool:
+        """Return True if the leader has responded neither to a request nor to the ping after it."""
+        return now >= self._late_at
 
     def is_silent(self, now: float) -> bool:
         """Return True if the response to a ping is overdue."""
@@ -96,6 +146,16 @@ class Liveness:
 
     def _silence_s(self, now: float) -> float:
         return now - self._silent_since - self._idle_allowance_s
+
+    @property
+    def _early_ping_at(self) -> float:
+        if self._asked_at is None or not self.is_leader:
+            return math.inf
+        return self._asked_at + LATE_PINGS * self._ping_s
+
+    @property
+    def _late_at(self) -> float:
+        return self._early_ping_at + max(LATE_PINGS * self._ping_s, SLOW_FACTOR * self._slowest_s)
 
     # Busy and idle
 
@@ -126,7 +186,7 @@ class Liveness:
 
     def needs_ping(self, now: float, lease_ms: int) -> bool:
         """Return True if the client should send a ping. ``lease_ms`` is 0 without a session."""
-        if now < self._ping_due_at:
+        if now < min(self._ping_due_at, self._early_ping_at):
             return False
 
         was_last_ping_answered = self.last_received_at >= self.last_ping_at
@@ -147,7 +207,8 @@ class Liveness:
         if self.is_idle:
             self._check_due_at = self._ping_due_at
         else:
-            self._check_due_at = now + self._ping_s / 2
+            upcoming = (at for at in (self._early_ping_at, self._late_at) if at > now)
+            self._check_due_at = min(now + self._ping_s / 2, next(upcoming, math.inf))
         return self._check_due_at
 
     @property

@@ -7,11 +7,15 @@ leader. The connection to that node becomes the successor of the current one.
 Searches fail for as long as the cluster has no quorum, and their TLS handshakes load the nodes that
 are trying to elect a leader. After a failed search, the client therefore waits longer before each
 further search, and gives up at the first node that has no leader.
+
+A leader that is only late (see ``liveness``) may just be busy. The client leaves it only if another
+node already follows a new leader.
 """
 
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 from waypost._client.link.connection import NodeConnection
@@ -23,6 +27,7 @@ from waypost._client.link.failover import (
 )
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.access.addresses import Address, parse_addresses
+from waypost._protocol.native import wire
 from waypost.errors import Invalid, Unavailable, WaypostError
 
 log = SafeLogger("waypost.client")
@@ -32,6 +37,10 @@ MOVE_WITHIN_S: Final = 0.1
 
 The delay keeps the clients of a stopping node from all reconnecting at the same moment.
 """
+ELECTION_WAITS_S: Final = (0.05, 0.1, 0.2, 0.4)
+"""The pauses before the client asks again whether a late leader has been replaced."""
+REPLACE_WITHIN_S: Final = 1.25
+"""The time for all of those questions, so that they do not delay the search after a silence."""
 
 
 class NodeSearch:
@@ -86,6 +95,27 @@ class NodeSearch:
             successor.abort("the previous node is responding again")
             current.was_only_slow()
             return None
+        return successor
+
+    async def replace_leader(self, current: NodeConnection) -> NodeConnection | None:
+        """Return a connection to a node that follows another leader, while ``current`` is late.
+
+        This opens at most one connection, and does not count as a failed search.
+        """
+        await asyncio.wait([current.closed], timeout=MOVE_WITHIN_S * self._random())
+        if not (current.is_open and current.is_late):
+            return None
+
+        successor = other = None
+        try:
+            with suppress(WaypostError, TimeoutError):
+                async with asyncio.timeout(REPLACE_WITHIN_S):
+                    other = await self.connect_to_other_node(current)
+                    if await _has_new_leader(other, current):
+                        successor = other
+        finally:
+            if other is not None and successor is None:
+                other.abort("the leader has not been replaced")
         return successor
 
     async def connect_to_other_node(self, current: NodeConnection) -> NodeConnection:
@@ -158,6 +188,20 @@ class NodeSearch:
 
         failures = describe_failures("Could not use the node", whys)
         raise Unavailable(f"No other node is available. {failures}".rstrip())
+
+
+async def _has_new_leader(other: NodeConnection, late: NodeConnection) -> bool:
+    """Wait for an election, and return False if there is none or the late leader responds."""
+    leader = other.welcome.leader
+    waits_s = iter(ELECTION_WAITS_S)
+    while late.is_late:
+        if leader not in ("", late.welcome.node):
+            return True
+        if (wait_s := next(waits_s, None)) is None:
+            break
+        await asyncio.sleep(wait_s)
+        leader = wire.decode_status(await other.request(wire.STATUS)).leader
+    return False
 
 
 def _should_finish_drain(current: NodeConnection) -> bool:

@@ -220,6 +220,8 @@ CALLS: Final = 64
 A new watch starts without settings, and a resumed one keeps those of the client. They take effect
 together with the watch's next event, like a rule.
 """
+LEADING: Final = 65
+"""The frame kind with which a node reports that it has become the leader, or no longer leads."""
 
 RESPONSE_BYTES_MAX: Final = 64 << 20
 """The largest frame that a client accepts.
@@ -619,6 +621,7 @@ encode = msgspec.msgpack.Encoder().encode
 decode_hello = msgspec.msgpack.Decoder(Hello).decode
 decode_welcome = msgspec.msgpack.Decoder(Welcome).decode
 decode_login_token = msgspec.msgpack.Decoder(LoginToken).decode
+decode_flag = msgspec.msgpack.Decoder(bool).decode
 decode_text = msgspec.msgpack.Decoder(str).decode
 decode_nodes = msgspec.msgpack.Decoder(tuple[str, ...]).decode
 decode_bytes = msgspec.msgpack.Decoder(bytes).decode

@@ -341,6 +341,9 @@ class NativeConnection(FramedConnection):
             self._check_before_handshake(now_ns)
             return
 
+        if self.is_leading != (self._node.leader == self._node.name):
+            self.is_leading = not self.is_leading
+            self.send(wire.LEADING, 0, wire.encode(self.is_leading))
         if not self._is_reading:
             self._extend_idle_deadline()
 

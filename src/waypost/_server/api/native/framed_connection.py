@@ -80,6 +80,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         "addresses",
         "client_info",
         "echoed",
+        "is_leading",
         "is_slow",
         "is_tls",
         "last_contact_ns",
@@ -121,6 +122,8 @@ class FramedConnection(asyncio.Protocol, ABC):
         """The most recent nonzero ping id that the client returned in a PONG frame."""
         self.addresses: tuple[str, ...] = ()
         """The addresses of the nodes that the client has received."""
+        self.is_leading = False
+        """Whether this node is the leader, as far as the client has been told."""
         self.unsent_going: bytes | None = None
         """The body of a GOING frame ("move to another node") to send after the handshake.
 

@@ -452,6 +452,7 @@ def _welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
     cut_off_ms = node.age_ms if node.is_cut_off else 0
     public_host = node.settings.public_host if is_loopback(requester.address) else ""
     traffic_interval_ms = requester.features.traffic.interval_ms if hello.traffic else 0
+    requester.connection.is_leading = node.leader == node.name
 
     return wire.Welcome(
         version=min(hello.version, wire.PROTOCOL_VERSION),
