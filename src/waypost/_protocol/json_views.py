@@ -4,6 +4,7 @@ Unlike in the wire format, fields are identified by name. An instance field is a
 unless its description says otherwise.
 """
 
+import re
 from typing import Final
 
 import msgspec
@@ -11,6 +12,8 @@ import msgspec
 from waypost._protocol.health_checks import HOLD_PREFIX
 from waypost.model import SITE_KEY, Cause, Health, InstanceId, Record, Revision, Role
 
+# It has an internal id, but is replicated state, which nodes of every release must compute alike.
+_HOLD_REASON: Final = re.compile(f"^check '{HOLD_PREFIX}.*")
 SILENCE_TEXTS: Final = {
     "session": "connection lost or lease expired",
     "ttl": "TTL check expired",
@@ -109,9 +112,7 @@ def reason_of(record: Record) -> str:
 
 
 def _why_of(record: Record) -> str:
-    # The stored text is replicated state, which nodes of every release must compute alike.
-    is_held = record.why.startswith(f"check '{HOLD_PREFIX}")
-    return "another service has taken its address" if is_held else record.why
+    return record.why and _HOLD_REASON.sub("another service has taken its address", record.why)
 
 
 AUDIT_GAPS: Final = "discard-lines"
