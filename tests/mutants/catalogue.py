@@ -232,7 +232,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "25",
         "leader-without-a-majority-stays",
         _C + "leader",
-        "if now - self.last_contact > state.election_timeout.limit * 3 // 2:",
+        "if self._silence_since(self.last_contact) > state.election_timeout.limit * 3 // 2:",
         "if now < 0:",
     ),
     Mutant(

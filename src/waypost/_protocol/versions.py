@@ -19,7 +19,9 @@ V1: Final = 1
 """The version of Waypost 1.0, and of any log that contains no ``RaiseVersion`` command."""
 V2: Final = 2
 """The version of Waypost 1.1."""
-NEWEST: Final = V2
+V3: Final = 3
+"""The version of Waypost 1.2."""
+NEWEST: Final = V3
 """The highest cluster version that this build supports. New clusters start with this version."""
 
 

@@ -60,6 +60,26 @@ def test_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, releas
         assert registry.status()["cluster_version"] == version
 
 
+@previous_release
+def test_mixed_cluster_replaces_a_paused_leader_and_is_upgraded(
+    tmp_path: Path, release: str
+) -> None:
+    with Registry(tmp_path, "abc").start(a=release, b=NEW, c=NEW) as registry:
+        registry.wait_for_contact()
+        poll_until(lambda: registry.run(NEW, "cluster transfer c").code == 0, "c leads")
+
+        registry.nodes["c"].process.pause()
+        poll_until(lambda: registry.status()["leader"] in ("a", "b"), "c is replaced")
+        registry.request("services/lone/instances/i-1", "PUT", LONE_INSTANCE)
+        registry.nodes["c"].process.resume()
+
+        registry.start(a=NEW).wait_for_contact()
+        assert registry.succeed(NEW, "cluster upgrade").json == {"cluster_version": NEWEST}
+        for name in "abc":
+            found = registry.request("services/lone?consistency=linearizable", node=name)
+            assert len(found["instances"]) == 1
+
+
 @pytest.mark.parametrize("old_node", "ac")
 @previous_release
 def test_new_cluster_of_mixed_builds_keeps_its_old_node(

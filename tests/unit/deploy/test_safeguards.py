@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.deploy.fleet import Fleet
 from tests.unit.deploy.tables import job
-from waypost._protocol.versions import V1
+from waypost._protocol.versions import V1, V2
 from waypost.errors import Rejected
 
 
@@ -44,6 +44,16 @@ def test_dry_run_fails_if_the_registry_is_full(fleet: Fleet) -> None:
 
     with pytest.raises(Rejected, match=r"256 applications.*'waypost deploy --remove'"):
         fleet.deploy("r1", is_dry=True)
+
+
+def test_deploy_works_at_cluster_version_2(fleet: Fleet) -> None:
+    fleet.release("r1", job("migrate"))
+    fleet.registry.version = V2
+
+    fleet.deploy("r1")
+
+    assert fleet.m1.operations
+    assert fleet.registry.record is not None
 
 
 def test_cluster_version_1_is_refused_before_any_change(fleet: Fleet) -> None:

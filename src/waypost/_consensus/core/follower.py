@@ -100,6 +100,7 @@ class Follower:
         "leader",
         "leader_can_commit",
         "pending_reads",
+        "rest",
         "verified",
     )
 
@@ -109,6 +110,8 @@ class Follower:
         self.leader = leader
         self.last_contact: Ns = state.now
         """The time at which the last ``Append`` message from the leader arrived."""
+        self.rest: Ns = 0
+        """The rest that the leader announced in that message."""
         self.leader_can_commit = True
         """True until the leader reports that it lacks a quorum, or has probably exited."""
         self.is_synchronised = False
@@ -137,8 +140,9 @@ class Follower:
         The caller is responsible for appending the entries in the message.
         """
         state = self._state
-        state.election_timeout.note_pause(state.now - self.last_contact, state.now)
+        state.election_timeout.note_pause(state.now - self.last_contact - self.rest, state.now)
         self.last_contact = state.now
+        self.rest = message.rest
 
         if message.round >= self._round:
             if message.round > self._round:

@@ -273,6 +273,8 @@ class Leader:
         "_counts_from",
         "_inherited_last",
         "_peers",
+        "_position",
+        "_rest_round",
         "_rounds",
         "_state",
         "_was_connected",
@@ -314,6 +316,8 @@ class Leader:
         self._confirmed_when = now  # The time at which the last round was confirmed.
         self.next_heartbeat: Ns = now + state.settings.heartbeat
         self._was_connected = True  # The value of is_connected at the last flush.
+        self._position = (0, 0)  # The last index and the round, as of the last heartbeat.
+        self._rest_round = -1  # The latest round that began during a rest.
 
         self._begin_round()
 
@@ -333,7 +337,13 @@ class Leader:
     @property
     def is_connected(self) -> bool:
         """True if a quorum has responded within the election timeout."""
-        return self._state.now - self.last_contact < self._state.election_timeout.limit
+        return self._silence_since(self.last_contact) < self._state.election_timeout.limit
+
+    def _silence_since(self, contact: Ns) -> Ns:
+        """Return how long the quorum has been silent, less a rest in which it was asked nothing."""
+        state = self._state
+        has_rested = self._rounds.confirmed <= self._rest_round
+        return state.now - contact - (state.settings.rest if has_rested else 0)
 
     @property
     def committed(self) -> Index:
@@ -421,19 +431,37 @@ class Leader:
             return True
 
         self.next_heartbeat = now + state.settings.heartbeat
+        if self._is_idle and state.may_rest():
+            self.next_heartbeat += state.settings.rest
+
         for peer in self._peers.values():
             peer.is_paused = False
             # Give up on a snapshot that was not acknowledged in time.
             if peer.snapshot_index and now >= peer.snapshot_deadline:
                 peer.probe(peer.next)
         self._begin_round()
+        self._position = (state.log.last, self._rounds.newest)
 
         # Step down if no quorum has responded for 1.5 election timeouts (CheckQuorum in Raft).
-        if now - self.last_contact > state.election_timeout.limit * 3 // 2:
+        if self._silence_since(self.last_contact) > state.election_timeout.limit * 3 // 2:
             return False
 
         self.transfer.on_heartbeat()
         return self.transfer.check_disk()
+
+    @property
+    def _is_idle(self) -> bool:
+        """True if no write or read has arrived since the last heartbeat, and no write is open."""
+        state = self._state
+        last = state.log.last
+        is_unchanged = self._position == (last, self._rounds.newest)
+        return is_unchanged and state.commit == state.durable == last
+
+    @property
+    def _rest(self) -> Ns:
+        """By how much the time until the next heartbeat exceeds the usual interval."""
+        state = self._state
+        return max(0, self.next_heartbeat - state.now - state.settings.heartbeat)
 
     def resume_after_pause(self) -> None:
         """Extend the deadline for reaching a quorum after this process was paused.
@@ -489,6 +517,8 @@ class Leader:
     def _begin_round(self) -> None:
         """Start a heartbeat round, which the next ``flush`` sends to every peer."""
         self._rounds.begin(self._state.now, self._state.commit)
+        if self._rest:
+            self._rest_round = self._rounds.newest
         for peer in self._peers.values():
             peer.is_due = True
         self._confirm()
@@ -504,8 +534,8 @@ class Leader:
         acked.append(rounds.newest)
         round_ = reached(acked, state.quorum)
         if round_ > rounds.confirmed:
+            state.election_timeout.note_pause(self._silence_since(self._confirmed_when), state.now)
             rounds.confirm(round_)
-            state.election_timeout.note_pause(state.now - self._confirmed_when, state.now)
             self._confirmed_when = state.now
             if state.commit >= self.read_barrier:
                 commit = max(rounds.confirmed_commit, self.read_barrier)
@@ -586,6 +616,7 @@ class Leader:
             age=state.now - rounds.confirmed_at if knows_age else 0,
             echo=peer.echo if knows_age else 0,
             acked=peer.match,
+            rest=self._rest,
         )
         state.outbox.append((peer.nid, message))
 

@@ -54,6 +54,7 @@ class MemberState:
         "has_space",
         "journal",
         "log",
+        "may_rest",
         "me",
         "now",
         "outbox",
@@ -79,6 +80,7 @@ class MemberState:
         now: Ns,
         settings: Settings,
         random: Callable[[], float],
+        may_rest: Callable[[], bool],
     ) -> None:
         assert me in epoch.members, f"Node {me} is not a member of epoch {epoch.number}."
         self.me = me
@@ -91,6 +93,8 @@ class MemberState:
             settings.election, planned=settings.heartbeat - settings.stagger
         )
         self.random = random
+        self.may_rest = may_rest
+        """Returns True once all members are known to understand ``Append.rest``."""
         self.now = now
         self._started = now
         self._echo_shift = int(random() * (1 << 60))  # See ``echo_of``.

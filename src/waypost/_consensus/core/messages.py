@@ -102,6 +102,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
     A follower that lacks any entry up to this index has lost data.
     """
+    rest: Ns = 0
+    """How much later than usual the next heartbeat may be sent (see ``Settings.rest``)."""
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):

@@ -71,6 +71,7 @@ class ElectionTimer:
     Normally, the timer expires after a random delay of one to two election timeouts, and each
     message from the leader restarts it. The timeout adapts to the observed pauses (see
     ``election_timeout``). The timer expires sooner if the leader is known to be gone or cut off.
+    While an idle leader rests, the followers take turns instead (see ``reset_for_rest``).
 
     Slow disks need extra care. An election takes two disk writes in a row, because first the
     candidate and then the voters store their promises. That can take much longer than the timeout,
@@ -97,6 +98,17 @@ class ElectionTimer:
         limit = state.election_timeout.limit
         self.at = state.now + limit + int(state.random() * limit)
 
+    def reset_for_rest(self, leader: Nid, rest: Ns) -> None:
+        """Restart the timer after the leader has announced a rest.
+
+        The members take turns instead of waiting for up to another timeout, so the rest does not
+        delay a failover. What recent pauses have added to the timeout still counts up to twice.
+        """
+        state = self._state
+        limit = state.election_timeout.limit
+        margin = int(state.random() * (limit - state.settings.election))
+        self.at = state.now + rest + limit + margin + self._wait_for_turn(leader)
+
     def postpone_after_pause(self) -> None:
         """Leave time to read the messages that arrived while this process was paused."""
         state = self._state
@@ -111,15 +123,15 @@ class ElectionTimer:
         self.at = min(self.at, soon)
 
     def expire_in_turn(self, ended_leader: Nid) -> None:
-        """Schedule an early election, because the process of ``ended_leader`` has exited.
+        """Schedule an early election, because the process of ``ended_leader`` has exited."""
+        self.at = min(self.at, self._state.now + self._wait_for_turn(ended_leader))
 
-        To avoid split votes, the remaining members take turns in the order of their node ids.
-        """
+    def _wait_for_turn(self, leader: Nid) -> Ns:
+        """To avoid split votes, the followers take turns in the order of their node ids."""
         state = self._state
-        earlier_candidates = [nid for nid in state.peers if nid < state.me and nid != ended_leader]
+        earlier_candidates = [nid for nid in state.peers if nid < state.me and nid != leader]
         turn = len(earlier_candidates) + state.random() / 2
-        soon = state.now + int(turn * state.settings.stagger)
-        self.at = min(self.at, soon)
+        return int(turn * state.settings.stagger)
 
     # Slow disks
 
@@ -170,8 +182,11 @@ class Roles(ABC):
         may_lead_first: bool,
         settings: Settings,
         random: Callable[[], float],
+        may_rest: Callable[[], bool] = lambda: False,
     ) -> None:
-        state = MemberState(me, epoch, boot, now=now, settings=settings, random=random)
+        state = MemberState(
+            me, epoch, boot, now=now, settings=settings, random=random, may_rest=may_rest
+        )
         self._state = state
         self._leader: Leader | None = None
         self._campaign: Campaign | None = None
@@ -300,7 +315,7 @@ class Roles(ABC):
         follower = self._follower
         return (
             follower.leader not in (0, src)
-            and state.now - follower.last_contact < state.election_timeout.limit
+            and state.now - follower.last_contact < state.election_timeout.limit + follower.rest
             and follower.leader_can_commit
         )
 
@@ -498,6 +513,8 @@ class Roles(ABC):
     def _note_leader_contact(self, follower: Follower, message: Append) -> None:
         """Process a heartbeat, and schedule an early election if the leader has lost its quorum."""
         follower.on_append(message)
+        if message.rest:
+            self._election_timer.reset_for_rest(follower.leader, message.rest)
         if not follower.leader_can_commit:
             self._election_timer.expire_soon()
 

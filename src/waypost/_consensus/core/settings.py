@@ -22,6 +22,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     The interval must not exceed a third of the election timeout, so that losing one or two
     heartbeats does not trigger an election.
     """
+    rest: Ns = 50 * _MS
+    """How much longer a leader without work waits until its next heartbeat.
+
+    The leader announces each rest, and its followers wait for that much longer. A rest therefore
+    does not shorten the delay that they tolerate.
+    """
     append_bytes_max: int = 256 << 10
     """The maximum total size of the entries in one message.
 

@@ -12,6 +12,7 @@ from waypost._consensus.core.settings import Settings
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member
 from waypost._os.rng import random
+from waypost._protocol.versions import V3
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.epoch_connection import EtcdLogs
 from waypost._server.engine.member_engine import MemberEngine
@@ -51,7 +52,13 @@ def create_engine(
         if epoch.engine == ETCD and external_logs is not None:
             return external_logs.make(epoch, boot, member_time.now)
         return make_core(
-            me, epoch, boot, may_lead_first=may_lead_first, now=member_time.now, settings=settings
+            me,
+            epoch,
+            boot,
+            may_lead_first=may_lead_first,
+            may_rest=lambda: node.catalog.version >= V3,
+            now=member_time.now,
+            settings=settings,
         )
 
     member = Member(
@@ -79,7 +86,14 @@ def create_engine(
 
 
 def make_core(
-    me: int, epoch: Epoch, boot: Boot, *, may_lead_first: bool, now: int, settings: Settings
+    me: int,
+    epoch: Epoch,
+    boot: Boot,
+    *,
+    may_lead_first: bool,
+    may_rest: Callable[[], bool],
+    now: int,
+    settings: Settings,
 ) -> Core:
     if epoch.engine == ALONE:
         return SoloCore(me, boot)
@@ -98,6 +112,7 @@ def make_core(
         boot,
         now=now,
         may_lead_first=may_lead_first,
+        may_rest=may_rest,
         settings=settings,
         random=random,
     )

@@ -11,7 +11,7 @@ LATE_NS: Final = 5_000_000
 
 The threshold is well above the normal timer jitter of about 1 ms.
 """
-_IMMINENT_NS: Final = 60_000_000
+_IMMINENT_NS: Final = 110_000_000
 """The remaining time below which an alarm is moved to a later deadline.
 
 Such an alarm would otherwise wake a follower needlessly before the next heartbeat arrives.

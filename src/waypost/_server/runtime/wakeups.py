@@ -18,7 +18,7 @@ from waypost._server.runtime.problems import report_to_loop
 from waypost._server.runtime.scheduler import scheduler
 
 EARLY_S: Final = 0.055
-"""How early a callback may run. The value is a little longer than the heartbeat interval."""
+"""How early a callback may run. It is a little longer than a busy leader's heartbeat interval."""
 _NO_DEADLINE: Final = inf
 """The value of ``Wakeups._next_s`` while no callback is waiting. Every deadline is earlier."""
 _RUNNING: Final = -inf

@@ -25,6 +25,8 @@ class Cluster:
         self._link_ms = link_ms
         self.reads: list[int] = []
         """The request ids of the confirmed reads."""
+        self.delivered: list[tuple[int, Message]] = []
+        """Every delivered message, with its receiver."""
         self.sync_ms = dict(enumerate(sync_ms, 1))
         epoch = Epoch(1, 1, engine, {nid: Peer(str(nid), "") for nid in self.sync_ms}, 1, 1)
         random = Random(seed).random
@@ -50,6 +52,7 @@ class Cluster:
         now = self.now_ms * MS
         for src, dst, message in self._messages.pop(self.now_ms, ()):
             if dst in self.hosts:
+                self.delivered.append((dst, message))
                 self.core(dst).receive(now, src, message)
         for nid, host in self.hosts.items():
             if nid in self._syncs and self.now_ms - self._syncs[nid][0] >= self.sync_ms[nid]:

@@ -1,5 +1,6 @@
 """The cluster version: its initial value, raising it, and the commands that depend on it."""
 
+import asyncio
 from pathlib import Path
 from typing import Annotated
 
@@ -10,6 +11,9 @@ from tests.support.clusters import Cluster
 from tests.support.next_release import NEXT_VERSION, support_next_version
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
+from waypost._consensus.core.entry import Ballot
+from waypost._consensus.core.follower import Follower
+from waypost._consensus.core.messages import Append
 from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._protocol.native.commands import (
     FireEvent,
@@ -69,6 +73,35 @@ async def test_new_cluster_starts_at_its_newest_version(
         )
 
         assert [each.name for each in (await cluster.request("upgrade")).members] == [*"abc"]
+
+
+@pytest.mark.virtual_time
+async def test_heartbeats_halve_at_version_3_without_an_election(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bootstrap, "NEWEST", V2)
+    ballots: list[Ballot] = []
+    on_append = Follower.on_append
+
+    def count(follower: Follower, message: Append) -> None:
+        ballots.append(message.ballot)
+        on_append(follower, message)
+
+    async def heartbeats_per_second() -> int:
+        await asyncio.sleep(1)
+        before = len(ballots)
+        await asyncio.sleep(5)
+        return round((len(ballots) - before) / 5 / 2)  # The leader has two followers.
+
+    async with Cluster(tmp_path) as cluster:
+        await cluster.start()
+        monkeypatch.setattr(Follower, "on_append", count)
+        assert await heartbeats_per_second() == 20
+
+        await cluster.request("upgrade")
+
+        assert await heartbeats_per_second() == 10
+        assert len(set(ballots)) == 1
 
 
 async def test_registry_keeps_its_version_until_upgraded(

@@ -11,7 +11,7 @@ from tests.unit.server.api.tokens import ADMIN_TOKEN, act_as, enforce
 from waypost._protocol.access.credentials import DNS
 from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
-from waypost._protocol.versions import V1, V2
+from waypost._protocol.versions import NEWEST, V1
 from waypost._server.api.dns import server
 from waypost.errors import Rejected
 
@@ -105,7 +105,7 @@ async def test_upgrade_refuses_to_cut_off_a_dns_client(way: str) -> None:
                 AccessRequest("allow", DNS, Grants(resolve=("*",)))
             )
         await dns.registry.admin.cluster(ClusterRequest("upgrade", anyway=way == "anyway"))
-        assert node.catalog.version == V2
+        assert node.catalog.version == NEWEST
         expected = "NOERROR" if way == "allow" else "REFUSED"
         assert await remote_code(dns, "orders.service.consul") == expected
 
