@@ -34,6 +34,7 @@ _QUERIES = {
     "SRV": "s0.service.consul SRV",
     "An unknown name": "unknown.service.consul A",
     "A of the big service": "big.service.consul A",
+    "A pick from the big service": "big.pick.consul A",
 }
 _PAGES_OF_DATA = {
     "Overview, after a change of the big service": "overview?limit=50",
@@ -41,6 +42,8 @@ _PAGES_OF_DATA = {
     "Audit log": "audit?limit=50",
     "History with differences": "history?limit=50",
     "History of an instance": "history?service=big&id=i0&limit=50",
+    "History, a partial match": "history?in_service=s&in_id=i&limit=50",
+    "The warning of a drain in a small service": "services/s0/instances/i{size}/drain",
     "Traffic of a service": "traffic/s0",
     "The past of a service": "past/s0?at=1s",
 }
@@ -48,6 +51,8 @@ _WHOLE_DATA = {
     "Metrics": "/metrics",
     "Dependency graph": "/api/v1/graph",
     "Traffic of all services": "/api/v1/traffic",
+    "History without a partial match": "/api/v1/history?in_service=absent&limit=50",
+    "The warning of a drain in the big service": "/api/v1/services/big/instances/i0/drain",
     "Search without a match": "/api/v1/search?text=absent",
     "Search for a port": "/api/v1/search?text=8080",
     "Search for a common tag": "/api/v1/search?text=web",
@@ -78,15 +83,18 @@ def dns(bench: Bench, size: int) -> Iterator[Row]:
         line = dns_benchmark.coredns_line(bench.directory, 7653, "consul", hosts)
         servers.append(("CoreDNS", bench.serve(line, 7653).pid, 7653))
     for (name, query), (side, pid, port) in itertools.product(_QUERIES.items(), servers):
+        if ".pick." in query and side != OURS:
+            continue
         bench.write("queries", f"{query}\n")
         count = 50 if "big" in query else 1_000
         line = (
             f"{installed('dnsperf', 'dnsperf')} -s 127.0.0.1 -p {port} -d queries -n {count} -q 9"
         )
         yield Row(name, partial(bench.load, line), [pid], count, side=side)
-    bench.write("queries", "big.service.consul A\n")
     ask = partial(bench.load, "dnsperf -s 127.0.0.1 -p 8600 -d queries -n 1")
-    yield Row("A of the big service after a change, per N", ask, [node.pid], size, 1, node.change)
+    for name in "A of the big service", "A pick from the big service":
+        bench.write("queries", f"{_QUERIES[name]}\n")
+        yield Row(f"{name} after a change, per N", ask, [node.pid], size, 1, node.change)
 
 
 def _grpc_stream(channel: object, path: str, **options: object) -> tuple[Callable, Iterator[bytes]]:
@@ -173,6 +181,8 @@ def keys(bench: Bench, size: int) -> Iterator[Row]:
             yield Row(name, action, [api.pid], repeats=20, **side)
         listing = partial(api.get, "/v1/kv/app/?recurse")
         yield Row("List after a change, per key", listing, [api.pid], size, before=put, **side)
+        folders = partial(api.get, "/v1/kv/?keys&separator=/")
+        yield Row("Folders after a change", folders, [api.pid], before=put, **side)
 
     yield from rows(bench.as_program(node))
     if shutil.which("consul"):
@@ -242,7 +252,8 @@ def console(bench: Bench, size: int) -> Iterator[Row]:
     overview = partial(node.get, "/api/v1/overview?limit=50")
     yield Row("Overview, unchanged", overview, [node.pid])
     for name, path in _PAGES_OF_DATA.items():
-        yield Row(name, partial(node.get, f"/api/v1/{path}"), [node.pid], before=node.change)
+        get = partial(node.get, f"/api/v1/{path.format(size=size)}")
+        yield Row(name, get, [node.pid], before=node.change)
     for name, path in _WHOLE_DATA.items():
         yield Row(f"{name}, per N", partial(node.get, path), [node.pid], size, before=node.change)
 

@@ -1,6 +1,7 @@
 """The rows of the Python client. Each is a statement, which runs in a process of the build."""
 
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
@@ -87,6 +88,23 @@ def python(bench: Bench, size: int) -> Iterator[Row]:
         yield Row(name, partial(execute, statement, count), pids, count)
 
 
+def follow(bench: Bench, size: int) -> Iterator[Row]:
+    """A Python client with a disk cache, which watches N instances that change twice a second."""
+    bench.serve(bench.nginx_line(), PORT)
+    node = bench.node(items=(instance("big", number) for number in range(size)))
+    pid, execute = _interpreter(bench)
+    execute("client = waypost.connect().blocking(); events = client.watch('big').__enter__()")
+    execute("next(events)", size)
+
+    def change() -> None:
+        node.change()
+        execute("next(events)")
+        time.sleep(0.5)
+
+    # The row lasts long enough to include a write of the large service's file.
+    yield Row("A change", change, [pid], repeats=24, is_step=True)
+
+
 def calls(bench: Bench, _: int) -> Iterator[Row]:
     """Python calls without a session: by name, and with mutual TLS through the inbound proxy."""
     node = bench.node(items=[instance("plain", 0)])
@@ -114,4 +132,4 @@ def calls(bench: Bench, _: int) -> Iterator[Row]:
         yield Row(f"call_service, {method} with mutual TLS", call, [pid, provider.pid], 20)
 
 
-GROUPS = Group(python, (5, 3_000)), Group(calls)
+GROUPS = Group(python, (5, 3_000)), Group(follow, (500, 5_000)), Group(calls)

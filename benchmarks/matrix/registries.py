@@ -77,6 +77,7 @@ def cluster(bench: Bench, size: int) -> Iterator[Row]:
             "A write": partial(leader.change, "s0"),
             "A write through a follower": partial(follower.change, "s0"),
             "A lookup": partial(follower.get, "/api/v1/services/orders"),
+            "The status of all nodes": partial(follower.get, "/api/v1/overview?limit=1"),
             "A renewal": partial(
                 follower.send, "POST", "/api/v1/services/orders/instances/i0/renew"
             ),
