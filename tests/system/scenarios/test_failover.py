@@ -204,6 +204,21 @@ async def test_client_with_a_single_node_waits_for_it(
     assert (scene.opened, scene.moves) == (0, 0)
 
 
+async def test_clients_stay_with_a_slow_node_that_has_just_lost_the_lead(scene: Scene) -> None:
+    deployment = scene.deployment
+    node, successor = deployment.leader, deployment.followers[0]
+    writers = await scene.start(node, CROWD, interval_s=0.2)
+
+    # The pause begins before a periodic check would report the new role.
+    await request_cluster(deployment.operator_at(node), ClusterRequest("transfer", successor.name))
+    await advance(0.1)
+    await scene.pause(node, 1.5)
+    await advance(1)
+
+    assert writers.slowest_s > 1
+    assert (scene.opened, scene.moves) == (0, 0)
+
+
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_overloaded_node_causes_no_storm(scene: Scene, role: str) -> None:
     deployment = scene.deployment

@@ -37,8 +37,8 @@ MOVE_WITHIN_S: Final = 0.1
 
 The delay keeps the clients of a stopping node from all reconnecting at the same moment.
 """
-ELECTION_WAITS_S: Final = (0.05, 0.1, 0.2, 0.4)
-"""The pauses before the client asks again whether a late leader has been replaced."""
+ELECTION_WAITS_S: Final = (0, 0.05, 0.1, 0.2, 0.4)
+"""The pauses before each time that the client asks whether a late leader has been replaced."""
 REPLACE_WITHIN_S: Final = 1.25
 """The time for all of those questions, so that they do not delay the search after a silence."""
 
@@ -192,15 +192,14 @@ class NodeSearch:
 
 async def _has_new_leader(other: NodeConnection, late: NodeConnection) -> bool:
     """Wait for an election, and return False if there is none or the late leader responds."""
-    leader = other.welcome.leader
-    waits_s = iter(ELECTION_WAITS_S)
-    while late.is_late:
-        if leader not in ("", late.welcome.node):
-            return True
-        if (wait_s := next(waits_s, None)) is None:
-            break
+    for wait_s in ELECTION_WAITS_S:
         await asyncio.sleep(wait_s)
-        leader = wire.decode_status(await other.request(wire.STATUS)).leader
+        status = wire.decode_status(await other.request(wire.STATUS))
+        # With the log in etcd, every node names itself as the leader, which proves nothing.
+        if not late.is_late or status.engine == "etcd":
+            break
+        if status.leader not in ("", late.welcome.node):
+            return True
     return False
 
 

@@ -341,9 +341,7 @@ class NativeConnection(FramedConnection):
             self._check_before_handshake(now_ns)
             return
 
-        if self.is_leading != (self._node.leader == self._node.name):
-            self.is_leading = not self.is_leading
-            self.send(wire.LEADING, 0, wire.encode(self.is_leading))
+        self.report_role()
         if not self._is_reading:
             self._extend_idle_deadline()
 
@@ -380,6 +378,13 @@ class NativeConnection(FramedConnection):
             self._extend_idle_deadline()
 
     # Moving to other nodes
+
+    def report_role(self) -> None:
+        """Tell the client if this node has become the leader, or no longer leads."""
+        is_leading = self._node.leader == self._node.name
+        if self.is_leading != is_leading and self.handler.is_handshake_done:
+            self.is_leading = is_leading
+            self.send(wire.LEADING, 0, wire.encode(is_leading))
 
     def send_addresses(self, addresses: tuple[str, ...]) -> None:
         """Replace the client's list of nodes."""

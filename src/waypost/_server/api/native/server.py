@@ -106,6 +106,8 @@ class NativeServer:
         """True once ``stop`` no longer waits for any connection."""
         self._native_port: NativePort | None = None
         self._idle_checker: asyncio.Task[None] | None = None
+        self._was_leading = False
+        self._role_report: asyncio.Task[None] | None = None
 
     @property
     def connections(self) -> list[NativeConnection]:
@@ -128,6 +130,7 @@ class NativeServer:
 
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)
+        self._node.observers.on_applied.append(self._notice_demotion)
         self._idle_checker = loop.create_task(self._check_idle_connections())
         self._node.problems.watch(self._idle_checker, "check for idle connections")
         return address
@@ -136,6 +139,25 @@ class NativeServer:
         """Recheck every client's permissions after a change to the access rules."""
         for connection in self.connections:
             connection.handler.reconsider()
+
+    def _notice_demotion(self, *_: object) -> None:
+        """Tell the clients at once that this node no longer leads.
+
+        An overloaded node often loses the lead, and also skips its periodic checks. Its clients
+        would then take it for a failed leader, and all move to the other nodes.
+        """
+        is_leading = self._node.leader == self._node.name
+        if self._was_leading and not is_leading:
+            self._role_report = asyncio.create_task(self._report_role())
+        self._was_leading = is_leading
+
+    async def _report_role(self) -> None:
+        has_time = scheduler().has_time
+        for connection in self.connections:
+            if not has_time():
+                await pause(Priority.URGENT)
+            if connection in self._connections:
+                connection.report_role()
 
     def _create_connection(self) -> NativeConnection:
         return NativeConnection(
