@@ -74,7 +74,8 @@ async def _call_with_registry(
     server: str, namespace: str | None, use: Callable[..., Work], arguments: dict[str, Any]
 ) -> int | None:
     """Connect to the registry and call ``use``. Add a hint to an error about an unknown name."""
-    async with waypost.connect(server, namespace=namespace) as registry:
+    # A command calls no service, so it has no traffic to report.
+    async with waypost.connect(server, namespace=namespace, report_traffic=False) as registry:
         try:
             return await use(registry, **arguments)
         except (UnknownService, UnknownInstance, UnknownRollout) as error:

@@ -108,6 +108,9 @@ _MORE_COMMANDS: Final = {
     },
 }
 """The other commands, by topic. ``--help`` only names them, so that it fits on one screen."""
+# These commands use a small part of the client and its libraries, so all their imports are lazy.
+# A command that forks or keeps running must not do that, because an upgrade may replace its files.
+_QUERIES: Final = frozenset({"describe", "history", "list", "ps", "resolve", "status", "whoami"})
 _REMEDIES: Final = {
     errno.ENOENT: "Create the directory first, or use another path.",
     errno.ENOTDIR: "Part of the path is a file. Use a path inside a directory.",
@@ -244,9 +247,11 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
     callback=_print_version,
     help="Show the version and exit.",
 )
-def commands() -> None:
+@click.pass_context
+def commands(context: click.Context) -> None:
     """Waypost is a service registry. You can start with any of its three parts."""
-    _resume_gc()  # Click calls this function after it has imported the subcommand.
+    if context.invoked_subcommand not in _QUERIES:  # A query imports until it ends.
+        _resume_gc()  # Click calls this function after it has imported the subcommand.
     warn_of_misspelled_variables()
 
 
@@ -276,6 +281,8 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
         # Importing a subcommand creates many objects and no garbage, so collections would only
         # delay it. _resume_gc() enables them again.
         gc.disable()
+        if not _QUERIES.isdisjoint(sys.argv[1:2]):
+            sys.set_lazy_imports("all")
     code = run(command, name)
 
     gc.freeze()  # A collection at interpreter shutdown would noticeably delay a short command.
