@@ -8,15 +8,13 @@ The kernel cannot distinguish a response that pauses from an idle keep-alive con
 pause counts as the end of the response. In all other unclear cases, a request counts as waiting.
 """
 
-import socket
 import struct
-import sys
-from collections.abc import Iterator
 from math import inf
 from time import monotonic
 from typing import Final, NamedTuple
 
 from waypost._lifecycle.messages import InFlight
+from waypost._lifecycle.sock_diag import ESTABLISHED, LISTEN, TcpSocket, tcp_sockets
 from waypost._lifecycle.sockets import Listening
 from waypost._net.ip import is_loopback
 from waypost._protocol.instance_address import EVERYWHERE
@@ -32,34 +30,7 @@ still long enough for a stream that sends one event per second.
 _PROMPT_MS: Final = 500
 """A response is prompt if its last data followed the request within this time, as most do."""
 
-# The layouts and numbers are from linux/netlink.h, linux/inet_diag.h and linux/tcp.h.
-_NETLINK_SOCK_DIAG = 4
-_SOCK_DIAG_BY_FAMILY = 20
-_DUMP_REQUEST = 0x301
-_INET_DIAG_INFO = 2
-_ESTABLISHED = 1
-_LISTEN = 10
-# A request selects TCP states and attributes with one bit for each.
-_WANT_ESTABLISHED: Final = 1 << _ESTABLISHED
-_WANT_LISTEN: Final = 1 << _LISTEN
-_WANT_TCP_INFO: Final = 1 << (_INET_DIAG_INFO - 1)
-_HEADER: Final = struct.Struct("=IH10x")
-"""The length and the type in ``nlmsghdr``. An "x" skips the bytes of unused fields."""
-_REQUEST: Final = struct.Struct(
-    "=IHH8x"  # nlmsghdr: the length, the type and the flags
-    "BBBx"  # inet_diag_req_v2: the family, the protocol and the wanted attributes
-    "I"  # The wanted states
-    "2s46x"  # The local port, and the rest of the socket's id
-)
-_SOCKET: Final = struct.Struct(
-    "=BB2x"  # inet_diag_msg: the family and the state
-    "2s2x"  # The local port
-    "16s32x"  # The local address
-    "II4x"  # The sizes of the receive queue and the send queue
-    "I"  # The inode
-)
-_ATTRIBUTE: Final = struct.Struct("=HH")
-"""The length and the type in ``nlattr``."""
+# The layout is from linux/tcp.h.
 _TCP_INFO: Final = struct.Struct(
     "=44xI"  # tcpi_last_data_sent
     "4xII"  # tcpi_last_data_recv and tcpi_last_ack_recv
@@ -135,7 +106,7 @@ class Connections:
             quiet_s: The time without data from the client after which a request is left out.
             pauses: Whether to include the responses that may be pausing.
         """
-        sockets = _sockets_at(listening, states=_WANT_ESTABLISHED | _WANT_LISTEN)
+        sockets = _sockets_at(listening, states=ESTABLISHED | LISTEN)
         if sockets is None:
             return None
 
@@ -164,7 +135,7 @@ class Connections:
 
 def is_closed(listening: Listening) -> bool:
     """Return True if it is known that no TCP socket listens on a port."""
-    sockets = _sockets_at(listening, states=_WANT_LISTEN)
+    sockets = _sockets_at(listening, states=LISTEN)
     if sockets is None:
         return False
     if is_loopback(listening.host):  # An inbound proxy has the same port at another address.
@@ -176,11 +147,12 @@ def is_closed(listening: Listening) -> bool:
 
 def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | None:
     """Return a server's sockets, or None on failure. ``states`` has a bit for each TCP state."""
+    if not listening.port:  # A Unix socket
+        return []
+
     host = listening.host
-    sockets: list[SocketStatistics] = []
     try:
-        for family in (socket.AF_INET, socket.AF_INET6):
-            sockets += _read(family, listening.port, states)
+        sockets = list(map(_statistics_of, tcp_sockets(states, listening.port)))
     except OSError, struct.error:
         return None
 
@@ -190,56 +162,8 @@ def _sockets_at(listening: Listening, states: int) -> list[SocketStatistics] | N
     return sockets
 
 
-def _read(family: int, port: int, states: int) -> Iterator[SocketStatistics]:
-    """Ask the kernel for the sockets of one address family that have a local port."""
-    if sys.platform != "linux":
-        raise OSError("sock_diag needs Linux")
-
-    request = _REQUEST.pack(
-        _REQUEST.size,
-        _SOCK_DIAG_BY_FAMILY,
-        _DUMP_REQUEST,
-        family,
-        socket.IPPROTO_TCP,
-        _WANT_TCP_INFO,
-        states,
-        port.to_bytes(2),
+def _statistics_of(found: TcpSocket) -> SocketStatistics:
+    tcp_info = _TCP_INFO.unpack_from(found.tcp_info)
+    return SocketStatistics(
+        found.host, found.is_listener, found.inode, found.unread, found.unsent, *tcp_info
     )
-
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
-        kernel.send(request)
-        while True:
-            for kind, body in _split(kernel.recv(65536), _HEADER):
-                if kind != _SOCK_DIAG_BY_FAMILY:  # The last message contains an error number, or 0.
-                    error_number = body[:4]
-                    if any(error_number):
-                        raise OSError("sock_diag is not supported")
-                    return
-
-                statistics = _parse_socket(body, family, port)
-                if statistics is not None:
-                    yield statistics
-
-
-def _parse_socket(body: bytes, family: int, port: int) -> SocketStatistics | None:
-    """Parse the message about one socket, or return None if the socket has another port."""
-    _, state, local_port, address, unread, unsent, inode = _SOCKET.unpack_from(body)
-    if int.from_bytes(local_port) != port:
-        return None
-
-    if family == socket.AF_INET:
-        address = address[:4]
-    host = socket.inet_ntop(family, address)
-
-    attributes = dict(_split(body[_SOCKET.size :], _ATTRIBUTE))
-    tcp_info = _TCP_INFO.unpack_from(attributes.get(_INET_DIAG_INFO, b""))
-    return SocketStatistics(host, state == _LISTEN, inode, unread, unsent, *tcp_info)
-
-
-def _split(data: bytes, header: struct.Struct) -> Iterator[tuple[int, bytes]]:
-    """Yield the type and the body of each netlink message or attribute in ``data``."""
-    start = 0
-    while start < len(data):
-        length, kind = header.unpack_from(data, start)
-        yield kind, data[start + header.size : start + length]
-        start += (length + 3) // 4 * 4  # Each one is padded to a multiple of four bytes.

@@ -1,7 +1,7 @@
 """Reads which processes exist, and on which addresses they listen.
 
-On Linux, this module reads /proc (see proc(5)): ``net/tcp`` lists the inode of each socket, and its
-process has a link to that inode in its ``fd`` directory. Other systems use psutil.
+On Linux, the kernel lists the inode of each socket, and its process has a link to that inode in its
+``fd`` directory in /proc (see proc(5)). Other systems use psutil.
 
 psutil 7.2 would be dearer on Linux. Its import takes 11 ms and 0.9 MiB in each ``waypost run``, and
 a scan of 9 processes with 400 sockets took 21 ms instead of 20 ms. It also lacks a socket's accept
@@ -17,6 +17,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from waypost._lifecycle.sock_diag import LISTEN, TcpSocket, tcp_sockets
 from waypost._net.ip import is_loopback
 from waypost._os.supervision import parents, status_of
 from waypost._protocol.instance_address import EVERYWHERE
@@ -47,11 +48,21 @@ def descendants() -> list[int]:
     if sys.platform != "linux":
         return [child.pid for child in psutil.Process().children(recursive=True)]
 
-    parent_of = parents()
-    family = [os.getpid()]
+    pid = os.getpid()
+    has_lists = (PROC / f"{pid}/task/{pid}/children").exists()  # A kernel may lack them.
+    parent_of = {} if has_lists else parents()  # This reads a file of every process.
+    family = [pid]
     for member in family:  # The list grows during this breadth-first search.
-        family.extend(pid for pid, parent in parent_of.items() if parent == member)
+        family += _listed_children(member)
+        family += (child for child, parent in parent_of.items() if parent == member)
     return family[1:]
+
+
+def _listed_children(pid: int) -> Iterator[int]:
+    with contextlib.suppress(OSError):  # The process or one of its threads may have exited.
+        for thread in (PROC / f"{pid}/task").iterdir():
+            with contextlib.suppress(OSError):
+                yield from map(int, (thread / "children").read_bytes().split())
 
 
 def is_descendant(pid: int) -> bool:
@@ -126,8 +137,8 @@ def open_ready_port(port: int) -> socket.socket:
 
 def listeners_of(pids: Iterable[int]) -> set[Listening]:
     """Return the TCP addresses on which some processes listen."""
-    addresses: set[Listening] = set()
     if sys.platform != "linux":
+        addresses: set[Listening] = set()
         for pid in pids:
             with contextlib.suppress(psutil.Error):
                 for connection in psutil.Process(pid).net_connections("tcp"):
@@ -138,19 +149,16 @@ def listeners_of(pids: Iterable[int]) -> set[Listening]:
     files: set[str] = set()
     for pid in pids:
         files.update(_open_files(PROC / str(pid)))
-    for fields in _rows(_TCP, PROC):
-        if fields[_STATE] == _LISTEN and f"socket:[{fields[_INODE]}]" in files:
-            addresses.add(_address_in(fields))
-    return addresses
+    return {_address_of(each) for each in _listeners() if f"socket:[{each.inode}]" in files}
 
 
 def loopback_users(port: int) -> set[int]:
     """Return the ids of the Linux users whose sockets accept a port's connections on loopback."""
     users = set[int]()
-    for fields in _listening(port, PROC):
-        address = _address_in(fields)
+    for listener in _listeners(port):
+        address = _address_of(listener)
         if not address.host or address.is_private:
-            users.add(int(fields[_USER]))
+            users.add(listener.user)
     return users
 
 
@@ -172,7 +180,7 @@ def listening_process(port: int, proc: Path = PROC) -> int | None:
                     return other.pid
         return None
 
-    targets = {f"socket:[{fields[_INODE]}]" for fields in _listening(port, proc)}
+    targets = {f"socket:[{each.inode}]" for each in _listeners_in(proc) if each.port == port}
     if not targets:
         return None
 
@@ -195,29 +203,43 @@ def command_of(pid: int, proc: Path = PROC) -> str:
 
 def count_waiting(port: int) -> int:
     """Return the number of connections waiting in the accept queue of ``port``."""
-    return sum(_hex_after_colon(fields[_QUEUES]) for fields in _listening(port, PROC))
+    return sum(listener.unread for listener in _listeners(port))
 
 
 def takes_datagrams(port: int) -> bool:
-    return bool(_sockets(port, _UDP, PROC))
+    return any(_hex_after_colon(fields[_LOCAL]) == port for fields in _rows(_UDP, PROC))
 
 
-def _address_in(fields: list[str]) -> Listening:
-    digits, _, port = fields[_LOCAL].partition(":")
-    # The kernel prints an address as 32-bit numbers in the machine's byte order.
-    words = struct.iter_unpack("!I", bytes.fromhex(digits))
-    raw = b"".join(struct.pack("=I", *word) for word in words)
-    host = socket.inet_ntop(socket.AF_INET if len(raw) == 4 else socket.AF_INET6, raw)
-    return Listening.at((host.removeprefix("::ffff:"), int(port, 16)))
+def _address_of(listener: TcpSocket) -> Listening:
+    return Listening.at((listener.host.removeprefix("::ffff:"), listener.port))
 
 
-def _listening(port: int, proc: Path) -> list[list[str]]:
-    return [fields for fields in _sockets(port, _TCP, proc) if fields[_STATE] == _LISTEN]
+def _listeners(port: int | None = None) -> list[TcpSocket]:
+    """Return the machine's listening sockets, or those on one port."""
+    try:
+        # Reading /proc/net/tcp walks the kernel's table of all connections, even if it is empty.
+        listeners = tcp_sockets(LISTEN, port or 0)
+    except OSError:  # A sandbox may lack sock_diag.
+        listeners = list(_listeners_in(PROC))
+    return [listener for listener in listeners if port in (None, listener.port)]
 
 
-def _sockets(port: int, tables: tuple[str, ...], proc: Path) -> list[list[str]]:
-    """Return the fields of each /proc/net row that describes a socket bound to ``port``."""
-    return [fields for fields in _rows(tables, proc) if _hex_after_colon(fields[_LOCAL]) == port]
+def _listeners_in(proc: Path) -> Iterator[TcpSocket]:
+    for fields in _rows(_TCP, proc):
+        if fields[_STATE] == _LISTEN:
+            digits, _, port = fields[_LOCAL].partition(":")
+            # The kernel prints an address as 32-bit numbers in the machine's byte order.
+            words = struct.iter_unpack("!I", bytes.fromhex(digits))
+            raw = b"".join(struct.pack("=I", *word) for word in words)
+            yield TcpSocket(
+                socket.inet_ntop(socket.AF_INET if len(raw) == 4 else socket.AF_INET6, raw),
+                int(port, 16),
+                is_listener=True,
+                unread=_hex_after_colon(fields[_QUEUES]),
+                unsent=0,
+                user=int(fields[_USER]),
+                inode=int(fields[_INODE]),
+            )
 
 
 def _hex_after_colon(field: str) -> int:
