@@ -162,6 +162,8 @@ def up(
             for service, program in programs.items()
             for number in range(program.replicas)
         ]
+        if foreground is not None:
+            foreground.fork()
 
         # Hide the node's warnings, which would report each service as down until it has started.
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")

@@ -27,6 +27,7 @@ from waypost._application.local_programs import on_this_machine
 from waypost._application.programs import FileProgram, program_of
 from waypost._application.tables import JobTable
 from waypost._cli.up.registry import DEVELOPER
+from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
 from waypost._os.executables import fault_of
 from waypost.errors import Invalid
@@ -66,6 +67,11 @@ class Foreground:
         unambiguous = _without_conflicts(all_groups)
         self._groups = _without_unusable(unambiguous, command, self._file)
         self.withheld = sorted(_names_in(all_groups) - _names_in(self._groups))
+        self._standby: Standby | None = None
+
+    def fork(self) -> None:
+        """Fork the process in advance, as a replica does. Call this method before any thread."""
+        self._standby = fork_standby(self.command[0], keeps_terminal=True)
 
     def start(self, login: str, workspace: Workspace) -> None:
         """Write the job's file, and start ``waypost run`` with ``login`` as its ``$WAYPOST``."""
@@ -81,10 +87,15 @@ class Foreground:
 
         # Do not inherit a withheld variable either, as the shell's value might lead to production.
         env = {name: value for name, value in os.environ.items() if name not in self.withheld}
-        self._process = subprocess.Popen(
-            [sys.executable, "-P", "-m", "waypost", "run", "--file", str(file), DEVELOPER],
-            env=env | {"WAYPOST": login},
-        )
+        env["WAYPOST"] = login
+        arguments = "run", "--file", str(file), DEVELOPER
+        self._process: subprocess.Popen[bytes] | Standby
+        if self._standby is not None:
+            self._standby.run(arguments, env, (0, 1, 2))
+            self._process = self._standby
+        else:
+            line = [sys.executable, "-P", "-m", "waypost", *arguments]
+            self._process = subprocess.Popen(line, env=env)
 
         self._workspace = workspace
         workspace.note(self._process.pid, is_running=True)

@@ -176,7 +176,7 @@ class Replica:
         self, arguments: Sequence[str], env: Mapping[str, str], stdin: int, output: int
     ) -> subprocess.Popen[bytes] | Standby:
         if self._standby is not None:
-            self._standby.run(arguments, env, (stdin, output))
+            self._standby.run(arguments, env, (stdin, output, output))
             return self._standby
 
         return subprocess.Popen(

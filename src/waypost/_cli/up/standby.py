@@ -28,6 +28,7 @@ from waypost._cli.main import main
 from waypost._os.supervision import status_of
 
 SHARED_MODULES: Final = (
+    "waypost._application.environments",
     "waypost._calls.balancer",
     "waypost._cli.stderr_log",
     "waypost._supervisor.child",
@@ -40,6 +41,7 @@ SHARED_MODULES: Final = (
     "cryptography.hazmat.backends.openssl.backend",
     "ctypes",
     "encodings.idna",
+    "glob",
     "resource",
     "uvloop",
 )
@@ -54,8 +56,8 @@ for _module in SHARED_MODULES if sys.platform == "linux" else ():
         importlib.import_module(_module)
 
 
-def fork_standby(name: str) -> Standby | None:
-    """Fork the process for a replica, or return None if that is unsafe."""
+def fork_standby(name: str, *, keeps_terminal: bool = False) -> Standby | None:
+    """Fork the process for a replica or the foreground, or return None if that is unsafe."""
     if sys.platform != "linux":  # The system libraries of macOS do not survive a fork.
         return None
     try:
@@ -68,7 +70,7 @@ def fork_standby(name: str) -> Standby | None:
     ours, theirs = socket.socketpair()
     with theirs:
         if (pid := os.fork()) == 0:
-            _wait_and_run(theirs, name)
+            _wait_and_run(theirs, name, keeps_terminal=keeps_terminal)
     return Standby(pid, ours)
 
 
@@ -81,7 +83,7 @@ class Standby:
         self.returncode: int | None = None
 
     def run(self, arguments: Sequence[str], env: Mapping[str, str], streams: Sequence[int]) -> None:
-        """Let the child run ``waypost``. ``streams`` has its input and its output."""
+        """Let the child run ``waypost``. ``streams`` become its descriptors 0, 1 and 2."""
         assert sys.platform == "linux"
         variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
         order: _Order = list(map(os.fsencode, arguments)), variables
@@ -114,21 +116,21 @@ class Standby:
         self.send_signal(signal.SIGKILL)
 
 
-def _wait_and_run(channel: socket.socket, name: str) -> NoReturn:
+def _wait_and_run(channel: socket.socket, name: str, *, keeps_terminal: bool) -> NoReturn:
     """In the forked child, wait for ``Standby.run``, run the command, and exit with its code."""
     assert sys.platform == "linux"
     code = 1
     try:
+        if not keeps_terminal:
+            os.setsid()  # Ctrl-C must reach only 'waypost up', which stops the callers first.
         _detach(channel)
         _set_title(f"waypost: {name} has not started yet")
-        _, streams, _, _ = socket.recv_fds(channel, bufsize=1, maxfds=2)
+        _, streams, _, _ = socket.recv_fds(channel, bufsize=1, maxfds=3)
 
         if streams:  # Otherwise, 'waypost up' has ended.
-            stdin, output = streams
-            os.dup2(stdin, 0)
-            os.dup2(output, 1)
-            os.dup2(output, 2)
-            for stream in streams:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            for number, stream in enumerate(streams):
+                os.dup2(stream, number)
                 os.close(stream)
 
             with channel, channel.makefile("rb") as file:
@@ -153,15 +155,13 @@ def _wait_and_run(channel: socket.socket, name: str) -> NoReturn:
 
 
 def _detach(channel: socket.socket) -> None:
-    """Drop the parent's session, signal handlers, descriptors and variables."""
+    """Drop the parent's signal handlers, descriptors and variables."""
     assert sys.platform == "linux"
-    os.setsid()  # Ctrl-C must reach only 'waypost up', which stops the callers first.
-
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.SIG_DFL)
     # A shell ignores SIGINT for a background command, and the program would inherit that.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
 
     null = os.open(os.devnull, os.O_RDWR)
     # Point the inherited descriptors to /dev/null instead of closing them. Their Python objects may
