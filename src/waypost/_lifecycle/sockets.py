@@ -149,6 +149,8 @@ def listeners_of(pids: Iterable[int]) -> set[Listening]:
     files: set[str] = set()
     for pid in pids:
         files.update(_open_files(PROC / str(pid)))
+    if not any(file.startswith("socket:") for file in files):
+        return set()
     return {_address_of(each) for each in _listeners() if f"socket:[{each.inode}]" in files}
 
 
@@ -258,6 +260,6 @@ def _rows(tables: tuple[str, ...], proc: Path) -> Iterator[list[str]]:
 
 def _open_files(process: Path) -> Iterator[str]:
     with contextlib.suppress(OSError):  # Skip a process that has exited or belongs to another user.
-        for descriptor in (process / "fd").iterdir():
+        for descriptor in os.listdir(f"{process}/fd"):  # noqa: PTH208  (Path is slower)
             with contextlib.suppress(OSError):
-                yield str(descriptor.readlink())
+                yield os.readlink(f"{process}/fd/{descriptor}")  # noqa: PTH115
