@@ -254,3 +254,25 @@ def test_command_with_another_thread_starts_new_interpreters(up: Up) -> None:
 
     assert psutil.Process(_pids(process)["a"]).cmdline()[1:4] == ["-P", "-m", "waypost"]
     assert process.stop().code == 0
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux forks in advance.")
+@pytest.mark.parametrize("is_ready", [True, False])
+def test_forked_command_has_the_terminal_and_obeys_ctrl_c(cli: Cli, is_ready: bool) -> None:
+    job = "echo running" if is_ready else "echo running; sleep 60"
+    (file := cli.directory / "services.toml").write_text(f"[jobs.a]\ncommand = \"sh -c '{job}'\"")
+    script = "read line </dev/tty; echo got $line; exec sleep 60"
+    terminal, theirs = pty.openpty()
+    command = ["setsid", "--ctty", *WAYPOST, "up", str(file), "--", "sh", "-c", script]
+
+    with Process(command, env=cli.env, stdin=theirs) as process, open(terminal, "wb", 0) as keys:
+        os.close(theirs)
+        process.wait_for_stderr("| running")
+        if is_ready:
+            keys.write(b"yes\n")
+            process.wait_for_stdout("got yes")
+        keys.write(b"\x03")
+        result = process.wait()
+
+    assert result.code == (130 if is_ready else 1)
+    assert "Traceback" not in result.err

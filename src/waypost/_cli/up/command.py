@@ -1,6 +1,7 @@
 """Starts the programs of a file in the order of their calls, and stops them in reverse."""
 
 import asyncio
+import gc
 import logging
 import os
 import shlex
@@ -25,11 +26,9 @@ from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
-from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
-from waypost._cli.up.plan import Selection
-from waypost._cli.up.registry import DEVELOPER, LocalRegistry
+from waypost._cli.up.plan import DEVELOPER, Selection
 from waypost._cli.up.replicas import Replica, say
 from waypost._cli.up.workspace import Workspace
 from waypost._client.settings import variables
@@ -41,6 +40,8 @@ from waypost._os.terminal import visible, warn
 from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
+lazy from waypost._cli.ui import PageServer, RegistryHttp
+lazy from waypost._cli.up.registry import LocalRegistry
 
 FAILED: Final = 1
 """The exit code if a program has failed or was never ready."""
@@ -156,7 +157,7 @@ def up(
 
     with Workspace() as workspace:
         # Creating a replica forks this process. Do that first, so that no replica inherits the
-        # registry's thread and keys, or the log format.
+        # registry's modules, thread and keys, or the log format.
         replicas = [
             Replica(service, program, number + 1, workspace)
             for service, program in programs.items()
@@ -167,7 +168,10 @@ def up(
 
         # Hide the node's warnings, which would report each service as down until it has started.
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
+        gc.disable()  # Importing the node creates many objects and no garbage.
         with LocalRegistry(workspace.folder) as registry:
+            gc.freeze()
+            gc.enable()
             application = _Application(file.absolute(), selection, replicas, workspace, registry)
             expected = [*programs, *selection.left_out]
             if command:

@@ -26,7 +26,7 @@ from waypost._application.entries import line_text
 from waypost._application.local_programs import on_this_machine
 from waypost._application.programs import FileProgram, program_of
 from waypost._application.tables import JobTable
-from waypost._cli.up.registry import DEVELOPER
+from waypost._cli.up.plan import DEVELOPER
 from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
 from waypost._os.executables import fault_of

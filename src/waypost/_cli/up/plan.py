@@ -3,7 +3,7 @@
 import os
 from collections.abc import Collection
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from waypost._application import order, program_checks
 from waypost._application.files import Configuration
@@ -13,6 +13,12 @@ from waypost._application.programs import FileProgram
 from waypost._os.terminal import warn
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
+
+DEVELOPER: Final = "waypost-up"
+"""The name of the admin identity that the user gets for a second terminal.
+
+The command of ``waypost up -- CMD`` uses this identity too, and runs as a job of the same name.
+"""
 
 
 class Selection(NamedTuple):

@@ -9,6 +9,7 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from waypost._application.files import Configuration, with_file
+from waypost._cli.up.plan import DEVELOPER
 from waypost._client.admin import request_access, request_configuration
 from waypost._os.cache_files import directory_beside
 from waypost._protocol.access.connection_string import connection_text
@@ -25,11 +26,6 @@ from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import Instance, qualified
 
-DEVELOPER: Final = "waypost-up"
-"""The name of the admin identity that the user gets for a second terminal.
-
-The command of ``waypost up -- CMD`` uses this identity too, and runs as a job of the same name.
-"""
 _USABLE: Final = "passing", "warning"
 
 
