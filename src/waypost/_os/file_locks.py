@@ -5,11 +5,11 @@ writes. This module therefore releases a lock before it takes another one on the
 only bytes that hold no data.
 """
 
-import ctypes
 import sys
 from typing import Final
 
 if sys.platform == "win32":
+    import ctypes
     import msvcrt
     from ctypes import wintypes
 

@@ -9,10 +9,10 @@ and in "enforced", they are required.
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from html import escape
 from ipaddress import ip_network
 from time import perf_counter
 from typing import Final, NamedTuple
+lazy from html import escape
 
 import msgspec
 from msgspec.structs import replace

@@ -6,13 +6,13 @@ text, because the message of a problem or an exception may quote a URL or the ou
 """
 
 import asyncio
-import platform
 import sys
 import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from types import FrameType
 from typing import Any, Final, cast
+lazy import platform
 
 import msgspec
 
