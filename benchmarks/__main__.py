@@ -10,7 +10,7 @@ quiet     three mostly idle nodes, single writes and a restart, compared with et
 capacity  the CPU time and memory of an instance, a request, a watch and a check on a secured node
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
-failover  the write outage after the leader is killed, compared with etcd
+failover  the write outage after the leader fails, compared with etcd
 idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)

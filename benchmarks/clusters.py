@@ -13,9 +13,9 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from benchmarks.servers import PYTHON
 from waypost._net.free_ports import free_ports
@@ -23,6 +23,18 @@ from waypost._net.free_ports import free_ports
 NAMES = ("a", "b", "c")
 START_S = 30.0
 """The time limit for a server to start, with a wide margin for a busy machine."""
+
+
+class Machine(NamedTuple):
+    """The place of a member."""
+
+    host: str = "127.0.0.1"
+    prefix: tuple[str, ...] = ()
+    """The command that runs a program there."""
+
+
+Machines = Mapping[str, Machine]
+LOOPBACK: Machines = dict.fromkeys(NAMES, Machine())
 
 
 class Cluster(Protocol):
@@ -47,7 +59,15 @@ class Cluster(Protocol):
 class OurCluster:
     """Three ``waypost serve --cluster`` processes."""
 
-    def __init__(self, engine: str, directory: Path, python: str = PYTHON, *options: str) -> None:
+    def __init__(
+        self,
+        engine: str,
+        directory: Path,
+        python: str = PYTHON,
+        *options: str,
+        machines: Machines = LOOPBACK,
+    ) -> None:
+        self._machines = machines
         self._options = options
         self.engine = engine
         self._python = python
@@ -60,6 +80,7 @@ class OurCluster:
         log = (self._directory / f"{name}.log").open("ab")
         self.processes[name] = subprocess.Popen(
             [
+                *self._machines[name].prefix,
                 *(self._python, "-m", "waypost", "serve", "--name", name),
                 *("--data-dir", str(self._directory / name)),
                 *(
@@ -89,10 +110,10 @@ class OurCluster:
         return ""
 
     def native(self, name: str) -> str:
-        return f"127.0.0.1:{self._ports[name][0]}"
+        return f"{self._machines[name].host}:{self._ports[name][0]}"
 
     def http(self, name: str) -> str:
-        return f"127.0.0.1:{self._ports[name][1]}"
+        return f"{self._machines[name].host}:{self._ports[name][1]}"
 
     def listeners(self, name: str) -> dict[str, str]:
         """Wait until a member has started, and return the address of each of its APIs."""
@@ -110,17 +131,22 @@ class EtcdCluster:
 
     engine = "etcd"
 
-    def __init__(self, directory: Path, program: str) -> None:
+    def __init__(self, directory: Path, program: str, machines: Machines) -> None:
+        self._machines = machines
         self._program = program
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._directory = directory
         self._ports = {name: tuple(free_ports(2)) for name in NAMES}
 
     def start(self, name: str) -> None:
-        client, peer = (f"http://127.0.0.1:{port}" for port in self._ports[name])
-        peers = ",".join(f"{each}=http://127.0.0.1:{self._ports[each][1]}" for each in NAMES)
+        urls = {
+            each: f"http://{self._machines[each].host}:{self._ports[each][1]}" for each in NAMES
+        }
+        client, peer = f"http://{self.native(name)}", urls[name]
+        peers = ",".join(f"{each}={url}" for each, url in urls.items())
         self.processes[name] = subprocess.Popen(
             [
+                *self._machines[name].prefix,
                 *(self._program, f"--name={name}", f"--data-dir={self._directory / name}"),
                 *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
                 *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
@@ -139,22 +165,24 @@ class EtcdCluster:
         return ""
 
     def native(self, name: str) -> str:
-        return f"127.0.0.1:{self._ports[name][0]}"
+        return f"{self._machines[name].host}:{self._ports[name][0]}"
 
 
 @contextlib.contextmanager
-def our_cluster(engine: str, python: str = PYTHON, *options: str) -> Iterator[OurCluster]:
+def our_cluster(
+    engine: str, python: str = PYTHON, *options: str, machines: Machines = LOOPBACK
+) -> Iterator[OurCluster]:
     """Run a three-node Waypost cluster, using the build that is installed in ``python``."""
     with (
         _directory() as directory,
-        _running(OurCluster(engine, directory, python, *options)) as cluster,
+        _running(OurCluster(engine, directory, python, *options, machines=machines)) as cluster,
     ):
         yield cluster
 
 
 @contextlib.contextmanager
-def etcd_cluster(program: str = "etcd") -> Iterator[EtcdCluster]:
-    with _directory() as directory, _running(EtcdCluster(directory, program)) as cluster:
+def etcd_cluster(program: str = "etcd", machines: Machines = LOOPBACK) -> Iterator[EtcdCluster]:
+    with _directory() as directory, _running(EtcdCluster(directory, program, machines)) as cluster:
         yield cluster
 
 

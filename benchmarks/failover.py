@@ -1,107 +1,168 @@
-"""Measure the write outage after the leader is killed, for Raft, Paxos and etcd.
+"""Measure the write outage after the leader is killed, paused or partitioned. This needs root.
 
 An open-loop client sends 200 writes per second without waiting for earlier writes, and retries each
-write until it is acknowledged. Every few seconds, the leader is killed with SIGKILL and later
-restarted with its data. The result is the longest gap between acknowledgments around each kill.
+write until it is acknowledged. The result is the longest gap between acknowledgments around each
+fault. Each member has its own network namespace, and a partition silently drops all its packets.
 
-Waypost is accessed through the client library, with the addresses of all three nodes. etcd is
-accessed through grpcio, moving to the next member after an error or a one-second timeout.
-``WAYPOST_BENCH_KILLS`` sets the number of kills.
+Waypost is accessed through the client library, which has the addresses of all three nodes and is
+connected to the leader. etcd is accessed through grpcio, and its writes go to all members in turn.
+A write moves to the next member after an error or a one-second timeout.
 """
 
 import asyncio
 import logging
 import os
-import statistics
-import sys
+import signal
+import socket
+import subprocess
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
+from functools import partial
+from itertools import count, pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+lazy import grpc.aio
 
 import waypost
 from benchmarks import load
 from benchmarks.clusters import (
     NAMES,
     Cluster,
-    EtcdCluster,
-    OurCluster,
+    Machine,
+    Machines,
     etcd_cluster,
     our_cluster,
     takes_writes,
     wait_for,
 )
-from benchmarks.servers import etcd_version
+from benchmarks.rounds import Figures, format_median
+from benchmarks.servers import PYTHON, etcd_version
 from waypost.errors import Unavailable
 
-KILLS = int(os.environ.get("WAYPOST_BENCH_KILLS", "20"))
-ETCD_KILLS = max(1, KILLS // 4)
+KILLED, PAUSED, PARTITIONED = FAULTS = "Killed leader", "Paused leader", "Partitioned leader"
+ROUNDS = 5
 RATE = 200
 BEFORE_S = 1.0
-"""The pause before each kill, so that writes are flowing steadily when the leader dies."""
-AFTER_S = 3.0
-"""The minimum observation time after a kill. It exceeds etcd's election timeout."""
+"""The pause before each fault, so that writes are flowing steadily when the leader fails."""
 GIVE_UP_S = 15.0
 """The deadline of a write. It allows for several failed elections."""
 INSTANCES = 64
 Send = Callable[[int], Awaitable[None]]
-Opening = Callable[[], AbstractAsyncContextManager[Send]]
+Opening = Callable[[Cluster], AbstractAsyncContextManager[Send]]
+
+
+class Outages(NamedTuple):
+    rounds: list[Figures]
+    """The outage in milliseconds for each fault."""
+    sent: int
+    failed: int
 
 
 def main() -> None:
     logging.getLogger("waypost").setLevel(logging.ERROR)  # Lost connections are expected.
-    print(f"Longest gap between responses around a SIGKILL, at {RATE} writes/s (open loop):")
-    for engine in ("raft", "paxos"):
-        _show(engine, measure(engine, KILLS))
-    if not etcd_version():
-        print("Skipped etcd, which is not installed. Run 'apt-get install etcd-server'.")
+    if os.geteuid():
+        print("Skipped, because network namespaces need root.")
         return
-    _show("etcd", measure("etcd", ETCD_KILLS))
+    for engine in ("raft", "paxos", "etcd"):
+        if engine == "etcd" and not etcd_version():
+            print("Skipped etcd, which is not installed. Run 'apt-get install etcd-server'.")
+            continue
+        rounds, sent, failed = measure(engine, ROUNDS)
+        print(f"{engine}: {failed} of {sent} writes failed.")
+        for fault in FAULTS:
+            print(f"  {fault}: {format_median([each[fault] for each in rounds])} ms", flush=True)
 
 
-def measure(engine: str, kills: int, etcd: str = "etcd") -> tuple[list[float], int, int]:
-    """Return the outage of each kill in seconds, and the numbers of sent and failed writes."""
-    if engine == "etcd":
-        with etcd_cluster(etcd) as other:
-            return asyncio.run(_kills(other, _through_grpc(other), kills))
-    with our_cluster(engine) as cluster:
-        return asyncio.run(_kills(cluster, _through_the_library(cluster), kills))
+def measure(engine: str, rounds: int, etcd: str = "etcd") -> Outages:
+    with _network() as machines:
+        if engine == "etcd":
+            with etcd_cluster(etcd, machines) as other:
+                return asyncio.run(_rounds(other, _through_grpc, rounds))
+        with our_cluster(engine, PYTHON, "--insecure", machines=machines) as cluster:
+            return asyncio.run(_rounds(cluster, _through_the_library, rounds))
 
 
-def _show(name: str, found: tuple[list[float], int, int]) -> None:
-    gaps, sent, failed = found
-    gaps = sorted(gaps)
-    p99 = gaps[min(len(gaps) - 1, int(0.99 * len(gaps)))]
-    print(
-        f"  {name:6} {len(gaps)} kills: p50 {statistics.median(gaps) * 1000:.0f} ms, p99 "
-        f"{p99 * 1000:.0f} ms, worst {gaps[-1] * 1000:.0f} ms; {sent} writes sent, {failed} not "
-        f"acknowledged within {GIVE_UP_S:g} s",
-        flush=True,
-    )
+def _ip(arguments: str, prefix: tuple[str, ...] = ()) -> None:
+    subprocess.run([*prefix, "ip", *arguments.split()], check=True)
 
 
-async def _kills(cluster: Cluster, opening: Opening, kills: int) -> tuple[list[float], int, int]:
-    gaps: list[float] = []
-    load = _OpenLoop()
-    async with opening() as send:
-        sending = asyncio.ensure_future(load.run(send))
-        for _ in range(kills):
-            await asyncio.sleep(BEFORE_S)
-            leader = await asyncio.to_thread(cluster.leader)
-            killed = time.perf_counter()
-            cluster.processes[leader].kill()
-            await asyncio.to_thread(cluster.processes[leader].wait)
-            await asyncio.sleep(AFTER_S)
-            while not any(at > killed + AFTER_S / 2 for at in load.completed[-1:]):
-                if time.perf_counter() > killed + GIVE_UP_S:
-                    raise RuntimeError(f"No write was acknowledged within {GIVE_UP_S:g} s.")
-                await asyncio.sleep(0.05)
-            gaps.append(load.longest_gap(killed - BEFORE_S / 2, time.perf_counter()))
-            cluster.start(leader)
-            await asyncio.to_thread(wait_for, lambda: takes_writes(cluster), "a leader")
-            await asyncio.sleep(BEFORE_S)
-        load.is_running = False
-        await sending
-    return gaps, load.sent, load.failed
+@contextmanager
+def _network() -> Iterator[Machines]:
+    """Move this thread to a private network, with a bridge to one namespace for each member."""
+    with ExitStack() as stack:
+
+        def current() -> int:
+            return stack.enter_context(Path("/proc/thread-self/ns/net").open("rb")).fileno()
+
+        stack.callback(os.setns, current(), os.CLONE_NEWNET)
+        files = {}
+        for name in NAMES:
+            os.unshare(os.CLONE_NEWNET)
+            files[name] = f"/proc/{os.getpid()}/fd/{current()}"
+
+        os.unshare(os.CLONE_NEWNET)
+        _ip("link set lo up")
+        # Without a fixed address, a bridge changes it when a port leaves.
+        _ip("link add hub address 02:00:00:00:00:01 up type bridge")
+        _ip("addr add 10.77.0.254/24 dev hub")
+        machines = {}
+        for number, (name, file) in enumerate(files.items(), 1):
+            machines[name] = host, prefix = Machine(f"10.77.0.{number}", ("nsenter", f"-n{file}"))
+            _ip(f"link add wire-{name} type veth peer name eth0 netns {file}")
+            _ip(f"link set wire-{name} master hub up")
+            for command in "link set lo up", f"addr add {host}/24 dev eth0", "link set eth0 up":
+                _ip(command, prefix)
+        yield machines
+
+
+@contextmanager
+def _fault(cluster: Cluster, fault: str, name: str) -> Iterator[None]:
+    process = cluster.processes[name]
+    if fault == KILLED:
+        process.kill()
+        yield
+        process.wait()
+        cluster.start(name)
+    elif fault == PAUSED:
+        process.send_signal(signal.SIGSTOP)
+        yield
+        process.send_signal(signal.SIGCONT)
+    else:
+        _ip(f"link set wire-{name} nomaster")
+        yield
+        _ip(f"link set wire-{name} master hub")
+
+
+async def _rounds(cluster: Cluster, opening: Opening, times: int) -> Outages:
+    rounds: list[Figures] = [{} for _ in range(times)]
+    sent = failed = 0
+    for fault in FAULTS:
+        for figures in rounds:
+            while fault not in figures:
+                async with opening(cluster) as send:
+                    writes = _OpenLoop()
+                    leader = await asyncio.to_thread(cluster.leader)
+                    sending = asyncio.create_task(writes.run(send))
+                    await asyncio.sleep(BEFORE_S)
+                    # After an election in the meantime, the client would be at a follower.
+                    if leader and leader == await asyncio.to_thread(cluster.leader):
+                        with _fault(cluster, fault, leader):
+                            figures[fault] = await writes.outage_s() * 1000
+                    writes.is_running = False
+                    await sending
+                sent, failed = sent + writes.sent, failed + writes.failed
+                for name in NAMES:
+                    await asyncio.to_thread(wait_for, partial(_is_listening, cluster, name), name)
+                await asyncio.to_thread(wait_for, partial(takes_writes, cluster), "a leader")
+    return Outages(rounds, sent, failed)
+
+
+def _is_listening(cluster: Cluster, name: str) -> bool:
+    host, port = cluster.native(name).split(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
 
 
 class _OpenLoop:
@@ -134,54 +195,58 @@ class _OpenLoop:
         else:
             self.completed.append(time.perf_counter())
 
-    def longest_gap(self, start: float, end: float) -> float:
-        times = sorted(at for at in self.completed if start <= at <= end)
-        return max(later - at for at, later in zip(times, [*times[1:], end], strict=True))
+    async def outage_s(self) -> float:
+        """Wait until writes flow again after a fault, and return the longest gap between them."""
+        before = len(self.completed)
+        async with asyncio.timeout(GIVE_UP_S):
+            while len(self.completed) < before + RATE // 2:
+                await asyncio.sleep(0.05)
+        await asyncio.sleep(0.25)  # The backlog alone does not show that new writes succeed.
+        times = [*self.completed[before - 1 :], time.perf_counter()]
+        return max(later - at for at, later in pairwise(times))
 
 
-def _through_the_library(cluster: OurCluster) -> Opening:
-    @asynccontextmanager
-    async def opening() -> AsyncIterator[Send]:
-        address = ",".join(map(cluster.native, NAMES))
+@asynccontextmanager
+async def _through_the_library(cluster: Cluster) -> AsyncIterator[Send]:
+    address = ",".join(map(cluster.native, NAMES))
+    while True:  # The client chooses its node at random.
         async with waypost.connect(address, timeout=GIVE_UP_S, cache_dir=None) as registry:
+            if (await registry.status()).role != "leader":
+                continue
             registrations = [
                 await registry.register("probe", host="127.0.0.1", port=9000 + n, ttl=0)
                 for n in range(INSTANCES)
             ]
 
-            async def send(number: int) -> None:
-                await registrations[number % INSTANCES].set_health("passing", str(number))
+            async def send(
+                number: int, entries: list[waypost.Registration] = registrations
+            ) -> None:
+                await entries[number % INSTANCES].set_health("passing", str(number))
 
             yield send
+            return
 
-    return opening
 
+@asynccontextmanager
+async def _through_grpc(cluster: Cluster) -> AsyncIterator[Send]:
+    channels = [grpc.aio.insecure_channel(cluster.native(name)) for name in NAMES]
+    calls: list[grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = [
+        channel.unary_unary("/etcdserverpb.KV/Put") for channel in channels
+    ]
 
-def _through_grpc(cluster: EtcdCluster) -> Opening:
-    @asynccontextmanager
-    async def opening() -> AsyncIterator[Send]:
-        import grpc.aio
+    async def send(number: int) -> None:
+        put = load.put_request(load.instance(number))
+        for attempt in count(number):
+            try:
+                await calls[attempt % len(calls)](put, timeout=1.0)
+                return
+            except grpc.aio.AioRpcError:
+                await asyncio.sleep(0.01)
 
-        channels = [grpc.aio.insecure_channel(cluster.native(name)) for name in NAMES]
-        calls = [channel.unary_unary("/etcdserverpb.KV/Put") for channel in channels]
-
-        async def send(number: int) -> None:
-            attempt = number
-            while True:
-                try:
-                    put = load.put_request(load.instance(number))
-                    await calls[attempt % len(calls)](put, timeout=1.0)
-                    return
-                except grpc.aio.AioRpcError:
-                    attempt += 1
-                    await asyncio.sleep(0.01)
-
-        yield send
-        for channel in channels:
-            await channel.close()
-
-    return opening
+    yield send
+    for channel in channels:
+        await channel.close()
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

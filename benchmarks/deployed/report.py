@@ -1,9 +1,5 @@
-"""Present the figures of a run as a Markdown table, an SVG chart and a sentence for the README."""
+"""Present the figures of a run as a Markdown table and an SVG chart."""
 
-# Chinese text needs its own punctuation.
-# ruff: noqa: RUF001
-
-import os
 import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -169,27 +165,3 @@ def chart(run: Run) -> str:
     )
     background = '<rect width="100%" height="100%" fill="white"/>'
     return "\n".join([head, f"<title>{title}</title>", background, *parts, "</svg>\n"])
-
-
-def summaries(run: Run) -> tuple[str, str]:
-    """Compare three nodes with the last etcd, in English and in Chinese."""
-    etcd, cores = run.etcds[-1], os.cpu_count()
-    found = {row.kind: row for row in rows(run) if row.setup == "3"}
-    chosen = [found[kind] for kind in ("register", "renew", "resolve")]
-    rates = [format_median(row.values[OURS], lambda n: f"{round(n, -2):,.0f}") for row in chosen]
-    ratios = [format_median(row.ratios[etcd], "{:.1f}".format) for row in chosen]
-    english = (
-        f"With HTTPS and a token on every request, three nodes that share {cores} cores "
-        f"handle {rates[0]} registrations, {rates[1]} renewals or {rates[2]} lookups per second. "
-        f"That is {ratios[0]}, {ratios[1]} and {ratios[2]} times as many as the HTTPS gateway of "
-        f"{etcd} in the same run. Each figure is the median of {len(run.rounds)} rounds, followed "
-        "by their range."
-    )
-    chinese = (
-        f"在使用 HTTPS 且每个请求都带令牌的情况下，共用 {cores} 个核心的三个节点每秒可处理 "
-        f"{rates[0]} 次注册、{rates[1]} 次续约或 {rates[2]} 次查询，"
-        f"分别是同一次测试中 {etcd} 的 HTTPS 网关的 "
-        f"{ratios[0]}、{ratios[1]} 和 {ratios[2]} 倍。"
-        f"每个数字都是 {len(run.rounds)} 轮测试的中位数，括号内是各轮的范围。"
-    )
-    return english, chinese

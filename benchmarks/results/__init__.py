@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.against import ROOT
+from benchmarks.results.headline import headline_pages
 from benchmarks.results.sections import CHART, DOCS, RESULTS, SECTIONS, Pages
 from waypost._os.open_files import raise_files_max
 
@@ -62,6 +63,7 @@ def _measure(name: str, rounds: int | None) -> None:
         pages[page] += f"\n\n{conditions}"
     print(pages[RESULTS], flush=True)
     write(name, pages)
+    write("", headline_pages((ROOT / RESULTS).read_text()))
 
 
 def _commit() -> str:
@@ -74,8 +76,12 @@ def _commit() -> str:
 
 
 def write(section: str, pages: Pages, root: Path = ROOT) -> None:
-    """Replace the part of each page that is marked for a section, or the whole chart."""
-    start, end = f"<!-- Written by python -m benchmarks results {section}. -->", "<!-- End. -->"
+    """Replace the part of each page that is marked for a section, or the whole chart.
+
+    The headline of the READMEs belongs to no section, so its ``section`` is "".
+    """
+    command = f"python -m benchmarks results {section}".rstrip()
+    start, end = f"<!-- Written by {command}. -->", "<!-- End. -->"
     for page, text in pages.items():
         if page != CHART:
             parts = re.split(f"(?s){start}.*?{end}", (root / page).read_text())

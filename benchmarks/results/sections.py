@@ -1,12 +1,7 @@
 """The sections of RESULTS.md. Each runs an existing benchmark at a size that takes few minutes."""
 
-# ruff: noqa: RUF001
-
 import os
-import platform
-import re
 import sys
-import textwrap
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -32,7 +27,7 @@ from benchmarks.calls.report import Table, format_table
 from benchmarks.deployed import report
 from benchmarks.deployed.servers import Processes
 from benchmarks.fleet import CLIENTS, costs
-from benchmarks.rounds import OURS, Figures, alternate, format_comparison, format_median
+from benchmarks.rounds import OURS, Figures, alternate, format_comparison
 
 RESULTS, CHART = "benchmarks/RESULTS.md", "benchmarks/deployed.svg"
 DOCS = "docs/explanation/performance.md"
@@ -61,23 +56,8 @@ def _throughput(rounds: int) -> Pages:
 
 
 def throughput_pages(run: report.Run) -> Pages:
-    english, chinese = report.summaries(run)
-    python = f"{platform.python_implementation()} {platform.python_version()}"
-    english += f" Waypost ran on {python}."
-    chinese += f"Waypost 运行在 {python} 上。"
     image = "![A bar chart of the table](deployed.svg)"
-    pages = {RESULTS: f"{report.table(run)}\n\n{image}", CHART: report.chart(run)}
-    return pages | _readmes(english, chinese)
-
-
-def _readmes(english: str, chinese: str) -> Pages:
-    chinese = re.sub(r" \((\S+) to (\S+)\) ?", r"（\1 至 \2）", chinese)
-    return {"README.md": textwrap.fill(english, 116), "README.zh.md": chinese}
-
-
-def _ratio(results: dict[str, list[Figures]], peer: str, row: str) -> str:
-    pairs = zip(results[OURS], results[peer], strict=True)
-    return format_median([ours[row] / theirs[row] for ours, theirs in pairs], "{:.2f}".format)
+    return {RESULTS: f"{report.table(run)}\n\n{image}", CHART: report.chart(run)}
 
 
 def _native(rounds: int) -> Pages:
@@ -101,27 +81,11 @@ def _native(rounds: int) -> Pages:
         f"{_etcd_name()}, gRPC": lambda: {row: over_grpc(shape) for row, shape in shapes.items()},
         f"{_etcd_name()}, gateway": gateway,
     }
-    return native_pages(alternate(sides, rounds), _etcd_name())
+    return {RESULTS: format_comparison(alternate(sides, rounds), {})[0]}
 
 
-def native_pages(results: dict[str, list[Figures]], peer: str) -> Pages:
-    single, bulk = (_ratio(results, f"{peer}, gRPC", row) for row in (SINGLE, IN_BULK))
-    return {RESULTS: format_comparison(results, {})[0]} | _readmes(
-        f"Compared with the gRPC API of {peer}, which is faster than its gateway, Waypost's own "
-        f"protocol handles {single} times as many single writes, and {bulk} times as many in bulk, "
-        "on one node without TLS.",
-        f"{peer} 的 gRPC API 比其网关更快。在不使用 TLS 的单个节点上，Waypost 原生协议的"
-        f"单条写入速率是该 API 的 {single} 倍，批量写入速率是它的 {bulk} 倍。",
-    )
-
-
-def dns_pages(results: dict[str, list[Figures]]) -> Pages:
-    _, peer = results
-    ratio = _ratio(results, peer, dns.CPU)
-    return {RESULTS: format_comparison(results, {})[0]} | _readmes(
-        f"A DNS query takes {ratio} times as much CPU time as with {peer}.",
-        f"一次 DNS 查询所用的 CPU 时间是 {peer} 的 {ratio} 倍。",
-    )
+def _dns(rounds: int) -> Pages:
+    return {RESULTS: format_comparison(dns.measure(rounds), {})[0]}
 
 
 def _quiet(rounds: int) -> Pages:
@@ -191,10 +155,9 @@ def _balancing(rounds: int) -> Pages:
 def _failover(rounds: int) -> Pages:
     results, counts = {}, []
     for name, engine in {"Raft": "raft", "Paxos": "paxos", _etcd_name(): "etcd"}.items():
-        gaps_s, sent, failed = failover.measure(engine, rounds, ETCD)
-        results[name] = [{"Write outage, ms": gap_s * 1000} for gap_s in gaps_s]
+        results[name], sent, failed = failover.measure(engine, rounds, ETCD)
         counts.append(f"{failed:,} of {sent:,} with {name}")
-    table, _ = format_table(Table("`kill -9` of the leader", results, {}))
+    table, _ = format_table(Table("Write outage, ms", results, {}))
     return {RESULTS: f"{table}\n\nFailed writes: {', '.join(counts)}."}
 
 
@@ -223,7 +186,7 @@ def _overload(rounds: int) -> Pages:
 SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "throughput": (_throughput, 5),
     "native": (_native, 3),
-    "dns": (lambda rounds: dns_pages(dns.measure(rounds)), 5),
+    "dns": (_dns, 5),
     "quiet": (_quiet, 5),
     "fleet": (_fleet, 3),
     "capacity": (_capacity, 3),

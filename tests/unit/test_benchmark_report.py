@@ -1,6 +1,5 @@
 """Tests for the tables and verdicts of the benchmarks."""
 
-import platform
 import shutil
 from pathlib import Path
 from xml.etree import ElementTree
@@ -10,6 +9,7 @@ import pytest
 from benchmarks import results
 from benchmarks.deployed import report
 from benchmarks.deployed.report import ON_ETCD, OURS, Key, Run
+from benchmarks.results.headline import headline_pages
 from benchmarks.results.sections import CHART, RESULTS, SECTIONS, throughput_pages
 from benchmarks.soak.hosted import Usage, levels_off
 from tests.support.paths import ROOT
@@ -64,10 +64,22 @@ def test_writing_replaces_only_the_figures_of_its_section(tmp_path: Path) -> Non
     for page in pages:
         assert "876,500" in (tmp_path / page).read_text()
         assert "987,600" not in (tmp_path / page).read_text()
-    for page in pages.keys() - {CHART, RESULTS}:
-        assert f"CPython {platform.python_version()}" in " ".join(pages[page].split())
     assert (tmp_path / RESULTS).read_text().count("Earlier figures") == len(SECTIONS) - 1
     assert "876,500" in "".join(ElementTree.parse(tmp_path / CHART).getroot().itertext())
+
+
+def test_headline_has_the_medians_of_three_nodes_and_of_etcd() -> None:
+    measured = (ROOT / RESULTS).read_text()
+    newer = (
+        "| Register over HTTPS, per second | 1 | 1 (1 to 1) | 2 (2 to 2) |\n"
+        "| Register over HTTPS, per second | 3 | 9,432 (1 to 2) | 4,281 (3 to 4) |\n"
+        "| Paused leader | 27.9 (1 to 2) | 30 (1 to 2) | 1,351 (1 to 2) |\n"
+    )
+
+    table = headline_pages(newer + measured)["README.md"]
+
+    assert "| Registrations per second | 9,400 | 4,300 |" in table
+    assert "| Outage if the leader freezes, ms | 28 | 1,400 |" in table
 
 
 @pytest.mark.parametrize("field", Usage._fields)

@@ -2,8 +2,7 @@
 
 import re
 
-import pytest
-
+from benchmarks.results.headline import headline_pages
 from tests.support.paths import ROOT
 
 README = (ROOT / "README.md").read_text()
@@ -34,20 +33,6 @@ def test_production_commands_match_the_tested_guides() -> None:
     assert commands(production) - commands(guides) == set()
 
 
-@pytest.mark.parametrize("section", ["throughput", "native", "dns"])
-def test_figures_match_the_benchmark_results(section: str) -> None:
-    def numbers_in(page: str) -> list[str]:
-        (text,) = re.findall(rf"(?s)results {section}\. -->(.*?)<!--", (ROOT / page).read_text())
-        return sorted(each.replace(",", "") for each in re.findall(r"\d+(?:[.,]\d+)*", text))
-
-    def is_rounded(shown: str, exact: str) -> bool:
-        if shown.count(".") > 1 or exact.count(".") > 1:  # A version.
-            return shown == exact
-        step = 100 if float(shown) >= 1000 else 10 ** -len(shown.partition(".")[2])
-        return abs(float(shown) - float(exact)) <= 0.55 * step
-
-    english, measured = numbers_in("README.md"), numbers_in("benchmarks/RESULTS.md")
-
-    assert english
-    assert english == numbers_in("README.zh.md")
-    assert [n for n in english if not any(is_rounded(n, exact) for exact in measured)] == []
+def test_figures_match_the_benchmark_results() -> None:
+    for page, table in headline_pages((ROOT / "benchmarks/RESULTS.md").read_text()).items():
+        assert f"-->\n\n{table}\n\n<!--" in (ROOT / page).read_text()

@@ -1,11 +1,10 @@
 """Inject faults into a cluster of real processes under load, and report the effect on clients.
 
-    python -m tests.system.processes.faults --engine raft --fault kill --rounds 100 [--json]
+    python -m tests.system.processes.faults --engine raft --fault kill --rounds 100
 
-The program prints the outage, from the last response before a fault to the first one after it, both
-across all clients and for the most affected client. It also prints the number of failed requests
-and the result of the history checkers. It exits with code 1 if a write was lost, a read was stale
-or a request failed.
+The program prints the number of failed requests and the result of the history checkers. It exits
+with code 1 if a write was lost, a read was stale or a request failed. The benchmark `failover`
+measures the outage.
 
     kill       Kill the leader with SIGKILL, and restart it with its data.
     stop       Pause the leader with SIGSTOP for --seconds.
@@ -18,15 +17,12 @@ or a request failed.
 import argparse
 import asyncio
 import contextlib
-import json
 import logging
-import statistics
 import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Final, Literal, get_args
@@ -44,36 +40,17 @@ from waypost.errors import WaypostError
 Fault = Literal["kill", "stop", "partition", "wipe", "transfer"]
 
 RATE: Final = 200
-"""Requests per second, which is enough to time an outage to 5 ms."""
-BEFORE_S: Final = 0.5
-"""Each round starts with this period of undisturbed load, from which the outage is measured."""
+"""Requests per second."""
 RESPONSES_AFTER: Final = 100
 """A round ends after this many responses, so that every client has recovered."""
 SETTLE_S: Final = 0.5
-"""The pause after a round, which keeps the end of one recovery out of the next measurement."""
-SLOW_NS: Final = 800_000_000
-"""The goal for the p99 of outages. The logs of a round with a longer one go to stderr."""
-
-
-class Gaps(msgspec.Struct, frozen=True):
-    """Outages in milliseconds. The ``client_`` fields are those of the most affected client."""
-
-    rounds: int
-    p50: float
-    p99: float
-    worst: float
-    client_p50: float
-    client_worst: float
-    all: list[float]
-    client_all: list[float]
+"""The pause after a round, which keeps the end of one recovery out of the next round."""
 
 
 class Report(msgspec.Struct, frozen=True):
     """The result of all rounds."""
 
     engine: str
-    gaps: dict[str, Gaps]
-    """The outages for each kind of fault."""
     sent: int
     completed: int
     kinds: dict[str, int]
@@ -98,36 +75,15 @@ async def run_rounds(
         await stack.enter_context(cluster).wait_for_members("abc")
         load = SteadyLoad(cluster.addresses, RATE, seed)
         await load.wait_for_responses(2 * RESPONSES_AFTER)
-        gaps: dict[str, list[tuple[int, int]]] = {fault: [] for fault in faults}
-        for fault in faults:
-            await asyncio.sleep(BEFORE_S)
-            began, began_s = time.monotonic_ns(), time.time()
-            async with _fault(cluster, network, fault, len(gaps[fault]), seconds):
+        for number, fault in enumerate(faults):
+            async with _fault(cluster, network, fault, number, seconds):
                 await _wait_for_recovery(load)
             await load.wait_for_responses(RESPONSES_AFTER)
-            gaps[fault].append(load.gaps(began - int(BEFORE_S * 5e8), time.monotonic_ns()))
-            if gaps[fault][-1][0] > SLOW_NS:
-                _print_logs(cluster, fault, began_s)
             await cluster.wait_for_members("abc")
             await asyncio.sleep(SETTLE_S)
         await load.stop()
         await load.read_all_services(cluster.addresses)
-        return _report(engine, load, gaps)
-
-
-def _print_logs(cluster: ClusterProcesses, fault: str, since: float) -> None:
-    """Print the log lines of all nodes since a time, in order."""
-    began = datetime.fromtimestamp(since, UTC).isoformat(timespec="milliseconds")
-    lines = [f"{began[:23]}Z --- {fault}"]
-    for node in cluster.nodes.values():
-        output = node.log.read_text(errors="replace").splitlines()
-        lines += [
-            f"{line[:24]} {node.name}:{line[24:]}"
-            for line in output
-            if line[:23] >= began[:23]
-            and "waypost.server: Retrying a linearizable read" not in line
-        ]
-    print("\n".join(sorted(lines)), file=sys.stderr)
+        return _report(engine, load)
 
 
 async def _wait_for_recovery(load: SteadyLoad) -> None:
@@ -190,10 +146,9 @@ async def _fault(
             yield
 
 
-def _report(engine: str, load: SteadyLoad, gaps: dict[str, list[tuple[int, int]]]) -> Report:
+def _report(engine: str, load: SteadyLoad) -> Report:
     return Report(
         engine,
-        {fault: _gaps(rounds) for fault, rounds in gaps.items()},
         load.sent,
         len(load.operations),
         load.kinds(),
@@ -208,22 +163,6 @@ def _failure(failed: Failed) -> str:
     return f"{failed.client}: {failed.kind} {failed.service}, {ms:.0f} ms: {failed.error}"
 
 
-def _gaps(gaps: list[tuple[int, int]]) -> Gaps:
-    overall = [round(gap / 1e6, 1) for gap, _ in gaps]
-    of_worst_client = [round(gap / 1e6, 1) for _, gap in gaps]
-    p99 = sorted(overall)[min(len(overall) - 1, int(0.99 * len(overall)))]
-    return Gaps(
-        len(gaps),
-        statistics.median(overall),
-        p99,
-        max(overall),
-        statistics.median(of_worst_client),
-        max(of_worst_client),
-        overall,
-        of_worst_client,
-    )
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.system.processes.faults")
     parser.add_argument("--engine", choices=["raft", "paxos"], default="raft")
@@ -232,7 +171,6 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--directory", type=Path)
-    parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if "partition" in options.fault and not is_in_namespace():
         result = run_in_namespace(__spec__.name, *sys.argv[1:])
@@ -245,22 +183,16 @@ def main() -> int:
         report = asyncio.run(
             run_rounds(options.engine, faults, directory, options.seconds, options.seed)
         )
-    print(json.dumps(msgspec.to_builtins(report)) if options.json else format_report(report))
+    print(format_report(report))
     return 0 if report.is_good else 1
 
 
 def format_report(report: Report) -> str:
-    lines = [
-        f"{report.engine}, {gaps.rounds} x {fault}: p50 {gaps.p50:.0f} ms, p99 {gaps.p99:.0f} ms, "
-        f"worst {gaps.worst:.0f} ms; worst client p50 {gaps.client_p50:.0f} ms, worst "
-        f"{gaps.client_worst:.0f} ms"
-        for fault, gaps in report.gaps.items()
-    ]
-    lines.append(
-        f"{report.sent} sent, {report.completed} completed, {report.failed} failed; checkers: "
-        f"{report.verdict}"
+    summary = (
+        f"{report.engine}: {report.sent} sent, {report.completed} completed, "
+        f"{report.failed} failed; checkers: {report.verdict}"
     )
-    return "\n".join(lines + report.failures)
+    return "\n".join([summary, *report.failures])
 
 
 if __name__ == "__main__":
