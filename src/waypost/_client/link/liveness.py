@@ -109,7 +109,8 @@ class Liveness:
         if self._asked_at is not None:
             waited_s = now - self._asked_at
             if waited_s >= self._slowest_s:
-                self._slowest_s, self._slowest_at = waited_s, now
+                self._slowest_s = waited_s
+                self._slowest_at = now
             self._asked_at = None
 
     def note_request(self, now: float) -> bool:
