@@ -316,6 +316,7 @@ MAY_READ_UNFILTERED = {
     "native/commands.py": "the validation of writes",
     "native/handler.py": "whether any identity has a namespace",
     "native/lookups.py": "the auth mode",
+    "native/server.py": "only that an entry was applied, to notice that the node no longer leads",
     "native/watches.py": "the client's own session, and the statistics of consumers",
     "rest/call.py": "the roles of the services that a stream receives through its own view",
     "rest/handlers.py": "whether a name that its own view shows is a worker or a job",
