@@ -220,7 +220,7 @@ CALLS: Final = 64
 A new watch starts without settings, and a resumed one keeps those of the client. They take effect
 together with the watch's next event, like a rule.
 """
-LEADING: Final = 65
+LEADING: Final = 102
 """The frame kind with which a node reports that it has become the leader, or no longer leads."""
 
 RESPONSE_BYTES_MAX: Final = 64 << 20
