@@ -15,10 +15,11 @@ from waypost._client.admin import request_cluster
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._server.cluster.client_counts import ClientRebalance
 
 pytestmark = pytest.mark.virtual_time
 
-# Each client decides alone, so a few show the behavior of thousands.
+# Each client decides alone, so a few with evenly spread writes behave like thousands.
 CROWD = int(os.environ.get("WAYPOST_TEST_CROWD", "10"))
 
 
@@ -33,15 +34,16 @@ class Writers(Program):
 
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
-        tasks = []
         for number in range(self._count):
             client = await waypost.connect(self._registry, cache_dir=None).__aenter__()
             entry = await client.register("orders", host=self.ip, port=9000 + number)
             self.registrations.append(entry)
-            tasks.append(asyncio.create_task(self._write(entry)))
+        self._tasks = [asyncio.create_task(self._write(number)) for number in range(self._count)]
         yield
 
-    async def _write(self, entry: waypost.Registration) -> None:
+    async def _write(self, number: int) -> None:
+        entry = self.registrations[number]
+        await asyncio.sleep(self._interval_s * number / self._count)
         while True:
             await asyncio.sleep(self._interval_s)
             began_s = self.world.elapsed_s
@@ -67,7 +69,9 @@ class Scene:
 
         monkeypatch.setattr(Channel, "_open_connection", count_opened)
         monkeypatch.setattr(Channel, "_use", count_moves)
-        monkeypatch.setattr(Channel, "_spread", lambda *_: None)  # Stay on the chosen node.
+        # Stay on the chosen node, although it has more than its share of the clients.
+        monkeypatch.setattr(Channel, "_spread", lambda *_: None)
+        monkeypatch.setattr(ClientRebalance, "due", lambda *_: [])
 
     async def start(self, node: Node, count: int = 1, interval_s: float = 0.1) -> Writers:
         writers = Writers(self.deployment.operator_at(node), count, interval_s)
@@ -188,6 +192,18 @@ async def test_client_stays_with_a_late_leader_that_still_leads(scene: Scene) ->
 
     assert writers.slowest_s > 1
     assert (scene.opened, scene.moves) == (1, 0)
+
+
+async def test_silence_of_the_previous_node_does_not_cause_a_second_move(scene: Scene) -> None:
+    deployment = scene.deployment
+    leader, followers = deployment.leader, deployment.followers
+    writers = await scene.start(leader)
+
+    # The old connection stays open until the distant node has responded.
+    with scene.link(writers, *followers, delay_s=0.3):
+        await scene.pause(leader, 12)
+
+    assert scene.moves == 1
 
 
 async def test_client_with_a_single_node_waits_for_it(

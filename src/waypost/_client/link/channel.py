@@ -507,6 +507,7 @@ class Channel:
             else:
                 old.retire(RETIRE_S)
 
+        old.on_silent = old.on_late = lambda: None  # They would make the client leave ``new``.
         self._old_connections.add(old)
         old.closed.add_done_callback(lambda _: self._old_connections.discard(old))
         deadline = self._loop.call_later(HAND_OVER_S, close_old)

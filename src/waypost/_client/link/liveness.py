@@ -16,7 +16,8 @@ process wakes up less often. If the last data arrives at 0 s, these are the time
 A request to the leader does not wait that long. If nothing arrives for 0.25 s, the client sends a
 ping, and after 0.5 s, the leader is *late*. That is too soon to tell a busy node from a failed one,
 so the client only asks another node whether the leader has been replaced (see ``node_search``).
-Nobody could answer such a question about a follower, so a follower is never late.
+Nobody could answer such a question about a follower, so a follower is never late. Neither is a
+leader that has reported that it is overloaded.
 
 The client's own process can stall too, and then does not read the node's data. The time by which a
 periodic check runs late therefore does not count as silence.
@@ -74,7 +75,7 @@ class Liveness:
         self.expects_data = False
         """Whether the client has asked for something since it last received data."""
         self.is_leader = False
-        """Whether the node leads a cluster, according to its latest report."""
+        """The node's latest report of ``Welcome.is_leading``."""
 
         self._ping_ms = wire.PING_MS
         self._deadline_ms = wire.DEADLINE_MS
@@ -96,7 +97,7 @@ class Liveness:
         self._ping_ms = welcome.ping_ms
         self._deadline_ms = welcome.deadline_ms
         self._check_due_at = now
-        self.is_leader = bool(welcome.members) and welcome.leader == welcome.node
+        self.is_leader = welcome.is_leading
 
     # Silence
 

@@ -195,8 +195,7 @@ async def _has_new_leader(other: NodeConnection, late: NodeConnection) -> bool:
     for wait_s in ELECTION_WAITS_S:
         await asyncio.sleep(wait_s)
         status = wire.decode_status(await other.request(wire.STATUS))
-        # With the log in etcd, every node names itself as the leader, which proves nothing.
-        if not late.is_late or status.engine == "etcd":
+        if not late.is_late:
             break
         if status.leader not in ("", late.welcome.node):
             return True

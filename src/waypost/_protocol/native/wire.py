@@ -221,7 +221,7 @@ A new watch starts without settings, and a resumed one keeps those of the client
 together with the watch's next event, like a rule.
 """
 LEADING: Final = 102
-"""The frame kind with which a node reports that it has become the leader, or no longer leads."""
+"""The frame kind with which a node reports a new value of ``Welcome.is_leading``."""
 
 RESPONSE_BYTES_MAX: Final = 64 << 20
 """The largest frame that a client accepts.
@@ -317,6 +317,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether any identity or trust rule has a default namespace."""
     site: str = DEFAULT_SITE
     """The name of the local site."""
+    is_leading: bool = False
+    """Whether the node leads other nodes and has not stalled lately, so that it should be quick."""
 
 
 class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):

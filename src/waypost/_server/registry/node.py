@@ -519,6 +519,16 @@ class Node:
         return self.name if status.role == "member" else status.leader
 
     @property
+    def is_prompt_leader(self) -> bool:
+        """Whether this node leads other nodes, and has not stalled lately.
+
+        Only then does a short silence suggest a failure. The clients of an overloaded leader would
+        pass its load on to the other nodes if they all asked them about it.
+        """
+        status = self.engine.status
+        return status.role == "leader" and len(status.members) > 1 and self.ticker.is_prompt
+
+    @property
     def is_coordinator(self) -> bool:
         """Whether this node is the leader, or the elected expirer on the etcd engine."""
         engine = self.engine

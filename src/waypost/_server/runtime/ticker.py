@@ -19,6 +19,9 @@ The node cannot receive renewals during a stall, so all leases are extended afte
 is *long* if the gap exceeds this limit even without the normal sleep of ``TICK_S``. Only long
 stalls are counted and logged.
 """
+# A longer gap is a sign of overload. It must show before clients find the node late, after 0.5 s.
+_PROMPT_S: Final = 1.5 * TICK_S
+_OVERLOAD_MEMORY_S: Final = 2.0  # An overloaded node falls behind again within that time.
 
 
 class Ticker:
@@ -42,9 +45,15 @@ class Ticker:
         self._is_running = False
         self._awake_s = 0.0
         """The time of the last tick or lease check."""
+        self._prompt_from_s = 0.0
         self.scheduler = scheduler()
         self.stalls = 0
         """The number of long stalls so far."""
+
+    @property
+    def is_prompt(self) -> bool:
+        """Whether all recent ticks were on time."""
+        return self._awake_s >= self._prompt_from_s
 
     def start(self) -> None:
         self._is_running = True
@@ -86,6 +95,8 @@ class Ticker:
         gap_s = now_s - self._awake_s
         self._awake_s = now_s
 
+        if gap_s > _PROMPT_S:
+            self._prompt_from_s = now_s + _OVERLOAD_MEMORY_S
         if gap_s <= STALL_S:
             return
 

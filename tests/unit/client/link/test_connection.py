@@ -351,6 +351,23 @@ def clocked(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., ClockedCo
         each.connection.connection_lost(None)
 
 
+@pytest.mark.parametrize("is_leading", [True, False])
+async def test_leader_is_late_only_if_it_reports_its_role(
+    clocked: Callable[..., ClockedConnection], is_leading: bool
+) -> None:
+    # A node of 1.1 names itself as the leader, but would not say when it no longer leads.
+    link = clocked()
+    link.connection.welcome = wire.Welcome(
+        1, "n", "c", 1, wire.PING_MS, wire.DEADLINE_MS, ("n:1", "m:1"), "n", is_leading=is_leading
+    )
+    link.connection.keep_alive()
+
+    link.connection.send_write(1, b"")
+    await link.run_until(1)
+
+    assert link.connection.is_late is is_leading
+
+
 async def test_idle_connection_has_no_timer_or_ping_while_the_node_pings(
     clocked: Callable[..., ClockedConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -380,8 +380,8 @@ class NativeConnection(FramedConnection):
     # Moving to other nodes
 
     def report_role(self) -> None:
-        """Tell the client if this node has become the leader, or no longer leads."""
-        is_leading = self._node.leader == self._node.name
+        """Tell the client if this node has become a prompt leader, or no longer is one."""
+        is_leading = self._node.is_prompt_leader
         if self.is_leading != is_leading and self.handler.is_handshake_done:
             self.is_leading = is_leading
             self.send(wire.LEADING, 0, wire.encode(is_leading))

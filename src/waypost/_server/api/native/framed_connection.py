@@ -123,7 +123,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self.addresses: tuple[str, ...] = ()
         """The addresses of the nodes that the client has received."""
         self.is_leading = False
-        """Whether this node is the leader, as far as the client has been told."""
+        """Whether this node is a prompt leader, as far as the client has been told."""
         self.unsent_going: bytes | None = None
         """The body of a GOING frame ("move to another node") to send after the handshake.
 

@@ -362,6 +362,7 @@ class RequestHandler:
         self.client = hello.client
         connection.client_info.client_id = hello.client
         connection.addresses = self._node.client_addresses
+        connection.is_leading = self._node.is_prompt_leader
         connection.send(wire.WELCOME, frame_id, wire.encode(_welcome(requester, hello)))
 
         # Send a request to move to another node (GOING) that had to wait for the handshake.
@@ -452,7 +453,6 @@ def _welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
     cut_off_ms = node.age_ms if node.is_cut_off else 0
     public_host = node.settings.public_host if is_loopback(requester.address) else ""
     traffic_interval_ms = requester.features.traffic.interval_ms if hello.traffic else 0
-    requester.connection.is_leading = node.leader == node.name
 
     return wire.Welcome(
         version=min(hello.version, wire.PROTOCOL_VERSION),
@@ -471,4 +471,5 @@ def _welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
         namespace=identity_namespace(principal),
         has_namespaces=node.catalog.identities.has_namespaces,
         site=node.settings.site,
+        is_leading=requester.connection.is_leading,
     )

@@ -131,6 +131,7 @@ class NativeServer:
         self._native_port = port
         self._node.on_new_access.append(self._reconsider_all)
         self._node.observers.on_applied.append(self._notice_demotion)
+        self._node.on_tick.append(self._notice_demotion)
         self._idle_checker = loop.create_task(self._check_idle_connections())
         self._node.problems.watch(self._idle_checker, "check for idle connections")
         return address
@@ -141,12 +142,12 @@ class NativeServer:
             connection.handler.reconsider()
 
     def _notice_demotion(self, *_: object) -> None:
-        """Tell the clients at once that this node no longer leads.
+        """Tell the clients at once that this node is no longer a prompt leader.
 
-        An overloaded node often loses the lead, and also skips its periodic checks. Its clients
-        would then take it for a failed leader, and all move to the other nodes.
+        An overloaded node skips its periodic checks, which would report that too. Its clients would
+        then take it for a failed leader, and all turn to the other nodes.
         """
-        is_leading = self._node.leader == self._node.name
+        is_leading = self._node.is_prompt_leader
         if self._was_leading and not is_leading:
             self._role_report = asyncio.create_task(self._report_role())
         self._was_leading = is_leading
