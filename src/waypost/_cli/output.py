@@ -21,11 +21,10 @@ from waypost._os.terminal import visible, visible_json
 from waypost._protocol.durations import format_time_left
 from waypost._protocol.health_checks import CheckState, CheckStatus
 from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
-from waypost._protocol.native.diagnostics import ServiceState
 from waypost._protocol.problems import NodeProblem
 from waypost.model import AS_OF_KEY, SITE_KEY, Health, InstanceKey, Record, Role
 lazy from waypost._cli.tables import note_lines, painted, table_lines
-lazy from waypost._protocol.native.diagnostics import FailingRoute
+lazy from waypost._protocol.native.diagnostics import FailingRoute, ServiceState
 
 _STYLES: Final[dict[Health | CheckStatus, str]] = {
     "starting": "cyan",

@@ -1,9 +1,9 @@
 """Explains why the system cannot run a file, since its own error often blames the wrong one."""
 
 import os
-import shutil
 from pathlib import Path
 from typing import Final
+lazy import shutil
 
 _FIRST_LINE_BYTES: Final = 256  # Linux reads no more of a script.
 

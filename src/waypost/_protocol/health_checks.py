@@ -19,7 +19,7 @@ import re
 from collections.abc import Iterable
 from hashlib import sha256
 from typing import Final, Literal
-from urllib.parse import unquote_plus
+lazy from urllib.parse import unquote_plus
 
 import msgspec
 

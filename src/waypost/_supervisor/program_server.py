@@ -31,8 +31,8 @@ from waypost._supervisor.address_finder import (
     port_variable,
     ports_text,
 )
-from waypost._supervisor.model_server import ModelServer
 from waypost.errors import WaypostError
+lazy from waypost._supervisor.model_server import ModelServer
 
 _SCANS: Final = Backoff(base_ms=2_000, cap_ms=60_000)
 """The pauses between the scans of a running program. They grow, as each reads all processes."""

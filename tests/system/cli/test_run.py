@@ -380,7 +380,8 @@ def test_program_starts_before_the_client_is_imported(cli: Cli) -> None:
     )
     result = cli.spawn("run", "--", sys.executable, "-c", code, "run", "web", "--", "true")
 
-    assert {"click", "asyncio", "ssl"} & set(result.err.split()) == {"click"}
+    later = {"asyncio", "ssl", "waypost._application.programs"}
+    assert {"click", *later} & set(result.err.split()) == {"click"}
 
 
 def test_published_port_waits_for_a_slow_program(cli: Cli) -> None:

@@ -68,6 +68,8 @@ lazy from waypost._supervisor.standing import StandingGuard, lost_paths, send_fa
 type _Outcome = Program | OSError | int
 # Forwards signals to a program, and returns when the program has ended.
 type _Follower = Coroutine[Any, Any, _Outcome]
+# A NamedTuple evaluates its annotations, which would import all the code for --file.
+type _FileEntry = LocalProgram
 
 
 class Invocation(NamedTuple):
@@ -80,7 +82,7 @@ class Invocation(NamedTuple):
     """The program's options, with the values of ``--server`` and ``--namespace``."""
     stop_signal: int
     """The number of ``--stop-signal``, or 0 if the option is not set."""
-    file_entry: LocalProgram | None = None
+    file_entry: _FileEntry | None = None
     """The entry of ``--file`` that describes the program, or None without that option."""
     confirmation: Path | None = None
     """The file in which a deploy accepts the program's version, or None for a run by hand."""

@@ -21,7 +21,7 @@ applies the precedents.
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
+lazy from urllib.parse import urlsplit
 
 import msgspec
 
