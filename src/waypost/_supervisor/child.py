@@ -11,7 +11,6 @@ import os
 import signal
 import socket
 from collections.abc import Awaitable, Callable, Container, Mapping
-from functools import cache
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -164,8 +163,6 @@ class _SupervisedProgram:
         }
         own_signals = uncatchable | only_for_wrapper | crashes_of_wrapper
 
-        # asyncio builds this set anew to add or remove each handler, which would take 15 ms in all.
-        signal.valid_signals = cache(signal.valid_signals)
         for number in signal.valid_signals() - own_signals:
             if number not in but:
                 loop.add_signal_handler(number, self._pass_on, number)
