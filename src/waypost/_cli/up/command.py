@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import importlib
 import logging
 import os
 import shlex
@@ -40,7 +41,6 @@ from waypost._os.terminal import visible, warn
 from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
-lazy from waypost._cli.ui import PageServer, RegistryHttp
 lazy from waypost._cli.up.registry import LocalRegistry
 
 FAILED: Final = 1
@@ -169,6 +169,9 @@ def up(
         # Hide the node's warnings, which would report each service as down until it has started.
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
         gc.disable()  # Importing the node creates many objects and no garbage.
+        if foreground is None and output.is_for_people():
+            # The summary needs it. While the programs start, one of them may upgrade Waypost.
+            importlib.import_module("waypost._cli.tables")
         with LocalRegistry(workspace.folder) as registry:
             gc.freeze()
             gc.enable()
@@ -379,7 +382,7 @@ class _Application:
     def _serve(self) -> int:
         """Print the addresses, and return the exit code once the application is to stop."""
         login = self._registry.login_of(DEVELOPER)
-        with PageServer(0, RegistryHttp(login)) as console:
+        with self._registry.open_console() as console:
             threading.Thread(target=console.serve_forever, args=[_IDLE_POLL_S], daemon=True).start()
             self._print_summary(console.link, login)
             while not self._signals and (self._left_out or self._is_any_running()):

@@ -9,6 +9,7 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from waypost._application.files import Configuration, with_file
+from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._cli.up.plan import DEVELOPER
 from waypost._client.admin import request_access, request_configuration
 from waypost._os.cache_files import directory_beside
@@ -48,6 +49,10 @@ class LocalRegistry:
     def login_of(self, identity: str) -> str:
         """Return the value of ``$WAYPOST`` for an identity."""
         return f"@{self._token_file(identity)}"
+
+    def open_console(self) -> PageServer:
+        """Open the developer's console on a free port."""
+        return PageServer(0, RegistryHttp(self.login_of(DEVELOPER)))
 
     async def configure(self, configuration: Configuration, expected: Container[str]) -> None:
         """Apply a file, and create the tokens of its programs and of the developer.
