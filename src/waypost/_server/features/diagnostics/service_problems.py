@@ -6,7 +6,7 @@ three are unhealthy, the problem of "db" is listed first.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -20,10 +20,10 @@ from waypost._server.features.diagnostics.states import Judgment, Reason, Servic
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.auth.principals import visible_identities
 from waypost._server.registry.node import Node
-from waypost._server.runtime.chunking import Steps
+from waypost._server.runtime.chunking import Steps, at_once
 from waypost._server.runtime.problems import Shows, per_service
 from waypost._server.runtime.scheduler import scheduler
-from waypost.model import ServiceName
+from waypost.model import ServiceName, is_pickable
 
 _STEPS_PER_TICK: Final = 5_000
 """The budget of one tick, which takes about 10 ms."""
@@ -37,6 +37,7 @@ _STEPS_PER_REST_TICK: Final = 500
 """The steps that prolong the rest by one tick, which limits scans to about 1 % of the CPU time."""
 _REST_TICKS_MAX: Final = 20
 """The longest rest, which is five seconds. A busy service's problem can be that much later."""
+_AT_ONCE_MAX: Final = 16  # With more instances, a judgment would delay the write that causes it.
 
 
 class _ProblemTemplate(NamedTuple):
@@ -320,7 +321,17 @@ class ServiceScan:
         """The scan in progress. Taking one item from this generator performs one step."""
 
     def attach(self) -> None:
-        self._node.observers.on_services_changed.append(self._queued.update)
+        self._node.observers.on_services_changed.append(self._on_changed)
+
+    def _on_changed(self, names: Collection[ServiceName]) -> None:
+        """Queue the services. End an outage at once, because a status often follows a start."""
+        self._queued.update(names)
+        for name in names:
+            judgment = self._problems.judgments.get(name)
+            if judgment is not None and not judgment.health.pickable:
+                records = self._node.catalog.service(name) or {}
+                if len(records) <= _AT_ONCE_MAX and any(map(is_pickable, records.values())):
+                    at_once(self._judge(name))
 
     def queue_uncertain_services(self) -> None:
         """Queue the services that can gain or lose a problem without a change to the catalog."""
@@ -383,7 +394,7 @@ class ServiceScan:
             self._pause_ticks = _SCAN_PAUSE_TICKS
             yield
 
-    def _judge(self, name: ServiceName) -> Iterator[None]:
+    def _judge(self, name: ServiceName) -> Steps[None]:
         judgment = yield from self._states.judge(name)
         if judgment.reason:  # Only an unhealthy service has a reason.
             self._problems.judgments[name] = judgment

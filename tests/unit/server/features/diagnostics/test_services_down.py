@@ -82,6 +82,16 @@ async def test_drained_service_is_an_error_if_it_has_a_declared_minimum(
     await expect(server, problem)
 
 
+@pytest.mark.grants("operate")
+async def test_outage_ends_with_the_registration(server: LocalServer) -> None:
+    await server.registry.write([Apply("file", {"web": DeclaredService()})])
+    await expect(server, ("error", "There is no instance of web, which the configuration declares"))
+
+    await server.register("web", "first")
+
+    assert not server.node.problems.of_service("web", with_private=False)
+
+
 async def test_deregistration_retires_an_expired_service(server: LocalServer) -> None:
     await fall_silent(server, Expire)
     await server.registry.write([Deregister("web", "another")])
