@@ -9,6 +9,7 @@ respond. The event loop's thread pool is small, is also needed for disk I/O, and
 until its threads finish. Lookups therefore run in their own daemon threads.
 """
 
+import _socket
 import asyncio
 import contextlib
 import socket
@@ -325,6 +326,20 @@ async def connect_to_any(
 def lookup_allowance_s(host: str) -> float:
     """Return the time to add to the connect timeout of a library that resolves ``host`` itself."""
     return 0.0 if is_ip_address(host) else LOOKUP_TIMEOUT_S
+
+
+def routed_address(version: Literal["ipv4", "ipv6"]) -> str:
+    """Return this machine's address on the default route, or "" if there is no such route."""
+    # These addresses are reserved for documentation, so only a default route leads to them.
+    remote = "192.0.2.1" if version == "ipv4" else "2001:db8::1"
+    # Unlike socket, _socket is not patched by gevent, whose thread pool can crash at exit.
+    with (
+        contextlib.suppress(OSError),
+        contextlib.closing(_socket.socket(address_family(remote), socket.SOCK_DGRAM)) as probe,
+    ):
+        probe.connect((remote, 9))  # This sends no packet.
+        return str(probe.getsockname()[0])
+    return ""
 
 
 def address_family(host: str) -> socket.AddressFamily:

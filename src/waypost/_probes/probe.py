@@ -19,8 +19,8 @@ from waypost._net.os_errors import failure_reason
 from waypost._probes import grpc_probe, http_probe
 from waypost._probes.dialing import NotDialled, ProbeDialer
 from waypost._probes.probe_result import ProbeResult
-from waypost._probes.script_probe import Scripts
 from waypost._protocol.health_checks import Check
+lazy from waypost._probes.script_probe import Scripts
 
 REDIRECTS_MAX: Final = 10
 """The maximum number of redirects per probe, which prevents endless redirect loops.

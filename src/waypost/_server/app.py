@@ -27,7 +27,6 @@ from waypost._server.api.http_server.hosts import (
 )
 from waypost._server.api.native.server import NativeServer
 from waypost._server.cluster.first_secret import open_keys
-from waypost._server.cluster.scheduled_backups import ScheduledBackups
 from waypost._server.cluster.startup import open_node, wait_for_peers
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.securing import wait_until_secured
@@ -55,6 +54,7 @@ from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.port import NativePort
 from waypost._server.wiring import build_features
 from waypost.errors import Invalid
+lazy from waypost._server.cluster.scheduled_backups import ScheduledBackups
 lazy from waypost._server.cluster.site_links import SiteLinks
 
 log = logging.getLogger("waypost.server")

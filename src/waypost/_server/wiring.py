@@ -6,7 +6,6 @@ The node runs its callbacks, and lists its problems, in the order of the ``attac
 from collections.abc import Callable
 
 from waypost._probes.probe import Probes
-from waypost._probes.script_probe import Scripts
 from waypost._protocol.native.diagnostics import BackupSchedule
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.configuration import ConfigurationOperations
@@ -47,6 +46,7 @@ from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.dialer import Dialer
+lazy from waypost._probes.script_probe import Scripts
 
 
 def build_features(

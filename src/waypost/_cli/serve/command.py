@@ -30,7 +30,6 @@ from waypost import _extensions
 from waypost._cli import exits
 from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
 from waypost._cli.options import PORT, Word, duration, is_given, with_options
-from waypost._cli.port_holder import listen_problem
 from waypost._cli.serve.access import access_hints, must_be_secured, read_join
 from waypost._cli.serve.config import InstallableCommand, configurable
 from waypost._cli.serve.options import (
@@ -57,6 +56,7 @@ from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.runtime.garbage import Collector, tune_gc
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import StorageFailed, WaypostError
+lazy from waypost._cli.port_holder import listen_problem
 
 LOOPBACK: Final = "127.0.0.1"
 STOP_S_MAX: Final = 15.0

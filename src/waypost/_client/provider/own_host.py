@@ -20,11 +20,11 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from ipaddress import IPv6Address
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 from waypost._client.link.connection import NodeConnection
 from waypost._client.provider.desired_state import HOST_TO_FIND
-from waypost._net.host_names import address_family, is_ip_address, server_names
+from waypost._net.host_names import address_family, is_ip_address, routed_address, server_names
 from waypost._net.ip import is_loopback
 from waypost._os.safe_logging import SafeLogger
 from waypost._protocol.access.addresses import Address
@@ -36,8 +36,6 @@ log = SafeLogger("waypost.client")
 
 _OTHER_LOOPBACK: Final = "127.0.0.2"
 """A second loopback address, at which a server that is bound to 127.0.0.1 is not reachable."""
-_REMOTE_HOSTS: Final = {"ipv4": "192.0.2.1", "ipv6": "2001:db8::1"}
-"""Addresses that are reserved for documentation, so only a default route leads to them."""
 _CONNECT_S: Final = 0.1
 """The timeout for a connection to this machine, which the kernel accepts or refuses immediately."""
 _IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
@@ -182,15 +180,6 @@ async def _address_on_route_to(nodes: Sequence[Address]) -> str:
                 probe.connect((host, node.port))  # This sends nothing.
                 return str(probe.getsockname()[0])
     return routed_address("ipv4") or "127.0.0.1"
-
-
-def routed_address(version: Literal["ipv4", "ipv6"]) -> str:
-    """Return this machine's address on the default route, or "" if there is no such route."""
-    family = socket.AF_INET if version == "ipv4" else socket.AF_INET6
-    with suppress(OSError), closing(_socket.socket(family, socket.SOCK_DGRAM)) as probe:
-        probe.connect((_REMOTE_HOSTS[version], PLACEHOLDER_PORT))  # This sends no packet.
-        return str(probe.getsockname()[0])
-    return ""
 
 
 def own_addresses() -> list[str]:

@@ -41,7 +41,6 @@ from waypost._server.cluster.data_directory import (
     unreadable_identity,
     write_identity,
 )
-from waypost._server.cluster.diskless_startup import open_diskless_node
 from waypost._server.cluster.engine_factory import (
     ALONE,
     create_engine,
@@ -63,6 +62,7 @@ from waypost._server.registry.peers import NoPeers
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid
+lazy from waypost._server.cluster.diskless_startup import open_diskless_node
 
 log = logging.getLogger("waypost.cluster")
 

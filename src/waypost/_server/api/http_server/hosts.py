@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Final
 lazy import fcntl
 
-from waypost._client.provider.own_host import routed_address
+from waypost._net.host_names import routed_address
 from waypost._net.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
 

@@ -1,12 +1,12 @@
 """The handlers for the web console's static files, and for the diagnostic data that it shows."""
 
 import asyncio
-import gzip
 from datetime import UTC, datetime
 from functools import cache
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Final
+lazy import gzip
 
 import msgspec
 

@@ -27,8 +27,6 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.registrations import Leases, lease_of
 from waypost._server.registry.operations.status import status_of
 from waypost._server.registry.operations.writer import Done, Writer, check_write, write_for
-from waypost._server.registry.sites.all_sites import Sites
-from waypost._server.registry.sites.site import Site
 from waypost._server.registry.views.filtered import view_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView, RollbackDetector
@@ -38,6 +36,8 @@ from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied
 from waypost.model import Cause, Health, Revision, is_resolvable
 from waypost.model._limits import ITEMS_MAX
+lazy from waypost._server.registry.sites.all_sites import Sites
+lazy from waypost._server.registry.sites.site import Site
 
 
 class NodeRegistry:

@@ -13,10 +13,10 @@ from waypost._server.catalog.access.grants import may_see
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.node import Node
-from waypost._server.registry.sites.all_sites import Sites
-from waypost._server.registry.sites.site import Site
 from waypost._server.runtime.problems import Shows
 from waypost.model import ServiceName
+lazy from waypost._server.registry.sites.all_sites import Sites
+lazy from waypost._server.registry.sites.site import Site
 
 
 def status_of(

@@ -19,12 +19,12 @@ from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watcher import Reader, Watcher, WatchOptions
 from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.restores import Restore
-from waypost._server.registry.sites.all_sites import MergedSites, Sites
-from waypost._server.registry.sites.site import Site
 from waypost._server.registry.views.interface import Location, ReadView
 from waypost._server.registry.writes.admission import Kind
 from waypost.errors import Invalid, TooStale
 from waypost.model import Query, Revision, ServiceName, Source
+lazy from waypost._server.registry.sites.all_sites import MergedSites, Sites
+lazy from waypost._server.registry.sites.site import Site
 
 REPORTED_NS: Final = 15 * 60 * 1_000_000_000
 """How long a rollback is reported, which is long enough for an alert to reach an operator."""
