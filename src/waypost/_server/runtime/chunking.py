@@ -7,6 +7,7 @@ when the response was started. All data in the response is at least as recent as
 """
 
 import heapq
+import itertools
 from collections.abc import AsyncIterator, Callable, Generator, Iterable, Iterator
 from typing import Any, Final
 
@@ -81,6 +82,11 @@ async def cooperatively[T](items: Iterable[T]) -> AsyncIterator[T]:
         yield item
         if not slices.has_time():
             await Wakeup(slices).wake()
+
+
+def in_groups[T](items: Iterable[T]) -> AsyncIterator[tuple[T, ...]]:
+    """Iterate in time slices over items that each cost less than a look at the clock."""
+    return cooperatively(itertools.batched(items, 128))
 
 
 async def list_cooperatively[T](items: Iterable[T]) -> list[T]:

@@ -64,7 +64,12 @@ from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
+from waypost._server.runtime.chunking import (
+    cooperatively,
+    in_groups,
+    in_slices,
+    sorted_cooperatively,
+)
 from waypost.model import Query, namespace_of
 
 NAMESPACES_MAX: Final = 1_000
@@ -210,10 +215,13 @@ class Diagnostics:
         services = list[ServiceRow]()
         if limit:
             names = list[str]()
-            async for service in cooperatively(self.services.known_names()):
-                namespaces.add(namespace_of(service) or NO_NAMESPACE)
-                if name.lower() in service and is_in_namespace(namespace, service):
-                    names.append(service)
+            text = name.lower()
+            async for group in in_groups(self.services.known_names()):
+                for service in group:
+                    own_namespace = namespace_of(service) or NO_NAMESPACE
+                    namespaces.add(own_namespace)
+                    if text in service and namespace in ("", own_namespace):
+                        names.append(service)
             services = await self.services.rows(names, query, order)
 
         totals = await _count_services(services)
@@ -363,12 +371,10 @@ async def _count_services(services: list[ServiceRow]) -> _Totals:
     states = Counter[str]()
     without_reports = 0
     with_bad_calls = 0
-    async for row in cooperatively(services):
-        states[row.health.state] += 1
-        if not row.has_reports:
-            without_reports += 1
-        if row.has_bad_calls:
-            with_bad_calls += 1
+    async for rows in in_groups(services):
+        states.update(row.health.state for row in rows)
+        without_reports += sum(not row.has_reports for row in rows)
+        with_bad_calls += sum(row.has_bad_calls for row in rows)
     return _Totals(states, without_reports, with_bad_calls)
 
 

@@ -23,6 +23,7 @@ from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import (
     cooperatively,
+    in_groups,
     in_slices,
     list_cooperatively,
     sorted_cooperatively,
@@ -222,7 +223,7 @@ class ServiceList:
             keyed.append((self._sort_key(row, order), row))
 
         ranked = await sorted_cooperatively(keyed, itemgetter(0))
-        return await list_cooperatively(map(itemgetter(1), ranked))
+        return [row async for group in in_groups(ranked) for _, row in group]
 
     def _sort_key(self, row: ServiceRow, order: str) -> Any:
         if order == "health":
