@@ -163,9 +163,16 @@ class _SupervisedProgram:
         }
         own_signals = uncatchable | only_for_wrapper | crashes_of_wrapper
 
+        def hand_over(number: int, _frame: object) -> None:
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(self._pass_on, number)
+
+        # loop.add_signal_handler would list all signals anew for each one, which takes 15 ms.
+        # The handlers of the stop signals have already made every signal wake the loop.
         for number in signal.valid_signals() - own_signals:
             if number not in but:
-                loop.add_signal_handler(number, self._pass_on, number)
+                signal.signal(number, hand_over)
+                signal.siginterrupt(number, False)
 
         # ``fork_supervisor`` has blocked all signals until these handlers exist.
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
