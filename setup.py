@@ -12,13 +12,13 @@ from setuptools.command.sdist import sdist
 if sys.version_info < (3, 15):  # noqa: UP036
     sys.exit(f"Waypost needs Python 3.15 or later, but this is Python {sys.version.split()[0]}.")
 
-COMMIT_FILE = Path("waypost/_protocol/commit.txt")
+COMMIT_FILE = Path("waypost/_base/protocol/commit.txt")
 
 
 def record_commit(directory: Path) -> None:
     """Write the commit into the copy of the package that is being built in ``directory``."""
     sys.path.insert(0, "src")
-    from waypost._protocol.exact_version import commit_of
+    from waypost._base.protocol.exact_version import commit_of
 
     if commit := commit_of(Path()):
         (directory / COMMIT_FILE).write_text(f"{commit}\n")

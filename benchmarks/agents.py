@@ -21,11 +21,11 @@ from benchmarks.checks import rss_mb
 from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.servers import PYTHON, processor_s
 from benchmarks.tls import enforce, start_cluster
+from waypost._base.os.open_files import raise_files_max
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.health_checks import SESSION_TTL_MS
 from waypost._client.admin import read_status
 from waypost._compat.agent.app import Agent, AgentConfig
-from waypost._os.open_files import raise_files_max
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.health_checks import SESSION_TTL_MS
 
 AGENTS = 200
 PROCESSES = 20

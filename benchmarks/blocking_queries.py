@@ -19,7 +19,7 @@ import httpx2
 import waypost
 from benchmarks.clusters import NAMES, OurCluster, our_cluster
 from benchmarks.servers import PYTHON
-from waypost._net.event_loop import new_event_loop
+from waypost._base.net.event_loop import new_event_loop
 
 INSTANCES = 20
 PROVIDERS = 5

@@ -27,7 +27,7 @@ from benchmarks.deployed.servers import INSTANCE, Server
 from benchmarks.idle import processor_ns
 from benchmarks.rounds import Figures
 from benchmarks.servers import PYTHON
-from waypost._os.open_files import raise_files_max
+from waypost._base.os.open_files import raise_files_max
 
 INSTANCES = 30_000
 REQUESTS = 1_000

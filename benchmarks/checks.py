@@ -10,10 +10,10 @@ from pathlib import Path
 import uvloop
 
 from benchmarks.servers import PYTHON, ours
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Command, PutCheck, Register
-from waypost._protocol.native.frames import FrameReader, encode_frame
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Command, PutCheck, Register
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost.model import Instance
 
 COUNT = 10_000

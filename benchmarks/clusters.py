@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from benchmarks.servers import PYTHON
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 NAMES = ("a", "b", "c")
 START_S = 30.0

@@ -20,7 +20,7 @@ from contextlib import AbstractContextManager
 from benchmarks.clusters import wait_for
 from benchmarks.etcd import wrk
 from benchmarks.servers import PYTHON, WITH_CONSUL, ours
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 PROGRAM = shutil.which(os.environ.get("WAYPOST_BENCH_CONSUL", "consul"))
 LOADING_S_MAX = 12

@@ -24,8 +24,8 @@ from benchmarks.deployed.servers import Endpoint, Processes
 from benchmarks.idle import processor_ns
 from benchmarks.rounds import OURS, Figures, alternate, format_median, markdown, print_table
 from benchmarks.servers import PYTHON, ours
-from waypost._net.free_ports import free_ports
-from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._base.net.free_ports import free_ports
+from waypost._base.protocol.access.connection_string import parse_connection_string
 
 CPU, RATE = "CPU time per query, µs", "Queries per second"
 SECONDS = 2

@@ -15,12 +15,12 @@ from typing import Final, cast
 
 import msgspec
 
+from waypost._base.net.host_names import server_names
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Deregister, Refused, Register
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost._client.link.node_tls import connect_to_node
-from waypost._net.host_names import server_names
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Deregister, Refused, Register
-from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost.errors import Unavailable
 from waypost.model import Instance
 

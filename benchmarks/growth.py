@@ -16,7 +16,7 @@ from pathlib import Path
 
 from benchmarks.operations import ApiClients, contents
 from benchmarks.servers import Ours, ours
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 
 SIZES = (100, 10_000, int(os.environ.get("WAYPOST_SCALE", "1000000")))
 ROUNDS = 21

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.servers import processor_s
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Register
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Register
+from waypost._base.protocol.native.frames import encode_frame
 from waypost.model import Instance
 
 INSTANCES = 10_240

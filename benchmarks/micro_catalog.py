@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import Iterator
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     Deregister,

@@ -18,8 +18,8 @@ from random import Random
 
 import msgspec
 
-from waypost._balance.policy_names import POLICIES
-from waypost._balance.pool import ServicePool
+from waypost._client.balance.policy_names import POLICIES
+from waypost._client.balance.pool import ServicePool
 from waypost.model import Instance, Record
 
 SIZES = (10, 1_000, 10_000)

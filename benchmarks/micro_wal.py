@@ -16,12 +16,12 @@ import time
 from collections.abc import Callable, Sequence
 
 from simulator.simdisk import SimDisk
+from waypost._base.os.files import File
 from waypost._consensus.core.contract import Ballot, Boot, Entry, Write
 from waypost._consensus.core.entry import KIND_BATCH, encode, parse
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.storage.disk import RealDisk
 from waypost._consensus.storage.wal import Wal
-from waypost._os.files import File
 
 BALLOT = Ballot(1, 1, 1)
 SIZES = (100, 1_000, 20_000, 200_000)

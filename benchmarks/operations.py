@@ -17,9 +17,9 @@ from typing import Any
 
 from dns import message, query
 
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import (
     Command,
     Deregister,
     PutCheck,
@@ -27,7 +27,7 @@ from waypost._protocol.native.commands import (
     Register,
     SetHealth,
 )
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost.model import Instance
 

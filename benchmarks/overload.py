@@ -18,17 +18,17 @@ from typing import Literal, NamedTuple
 from unittest.mock import patch
 
 from waypost import Balancer
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._calls.balancer import router_of
-from waypost._calls.call import AsyncCall
-from waypost._calls.route import Route
-from waypost._calls.router import CallRouter
+from waypost._base.os.client_thread import ClientLoop
+from waypost._base.protocol.calls.call_settings import DEFAULT_POLICY
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.calls.balancer import router_of
+from waypost._client.calls.call import AsyncCall
+from waypost._client.calls.route import Route
+from waypost._client.calls.router import CallRouter
 from waypost._client.consumer.service import LiveService
 from waypost._client.core import ClientCore
 from waypost._client.settings.options import ConnectOptions
-from waypost._os.client_thread import ClientLoop
-from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost.model import Instance, Query
 
 FAULT_S, STALL_S = 3.0, 6.0
@@ -175,7 +175,7 @@ def _virtual_clock() -> Iterator[None]:
     """Make the retry code read the loop's clock. It is not injected, which would slow each call."""
     with ExitStack() as stack:
         for name, module in list(sys.modules.items()):
-            if name.startswith("waypost._calls."):
+            if name.startswith("waypost._client.calls."):
                 for function, clock in (("monotonic", now_s), ("monotonic_ns", now_ns)):
                     if hasattr(module, function):
                         stack.enter_context(patch.object(module, function, clock))

@@ -18,7 +18,7 @@ from starlette.routing import Route
 
 import waypost
 from benchmarks.servers import ours
-from waypost._lifecycle.load_meter import BATCH_SIZE
+from waypost._client.lifecycle.load_meter import BATCH_SIZE
 
 TARGET_RATIO, PAIRS = 1.02, 301
 REQUESTS = BATCH_SIZE

@@ -15,8 +15,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from waypost._net.event_loop import new_event_loop
-from waypost._protocol.native.commands import Command, Outcome, Register, encode_part
+from waypost._base.net.event_loop import new_event_loop
+from waypost._base.protocol.native.commands import Command, Outcome, Register, encode_part
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.engine.member_engine import MemberEngine

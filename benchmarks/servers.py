@@ -15,8 +15,8 @@ from pathlib import Path
 import uvloop
 
 from benchmarks.frames import per_second
-from waypost._net.free_ports import free_ports
-from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._base.net.free_ports import free_ports
+from waypost._base.protocol.access.connection_string import parse_connection_string
 
 PYTHON = sys.executable
 ANY_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")

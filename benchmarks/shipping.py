@@ -21,8 +21,8 @@ from unittest.mock import patch
 
 from benchmarks.against import ROOT
 from benchmarks.rounds import OURS, Figures, Targets, alternate, print_table
-from waypost._deploy import requests, units
-from waypost._deploy.shipping import copying, selection
+from waypost._apps.deploy import requests, units
+from waypost._apps.deploy.shipping import copying, selection
 
 FILES = 100_000
 FILES_PER_FOLDER = 50

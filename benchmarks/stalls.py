@@ -20,11 +20,11 @@ from urllib.request import urlopen
 import msgspec
 
 from benchmarks.operations import ApiClients, Operations, contents
-from waypost._extensions import apis
-from waypost._net.event_loop import new_event_loop
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Command, PutKey, Register
-from waypost._protocol.native.frames import FrameReader, encode_frame
+from waypost._base.extensions import apis
+from waypost._base.net.event_loop import new_event_loop
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Command, PutKey, Register
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import ServerConfig

@@ -22,11 +22,11 @@ from pathlib import Path
 import waypost
 from benchmarks.clusters import NAMES, OurCluster, wait_for
 from benchmarks.servers import PYTHON
+from waypost._base.os.open_files import raise_files_max
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.native import admin_wire, wire
 from waypost._client.admin import read_status, request_access
 from waypost._client.link.connection import ClientOrigin, open_connection
-from waypost._os.open_files import raise_files_max
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.native import admin_wire, wire
 
 CLIENTS = 3_000
 PROCESSES = 3

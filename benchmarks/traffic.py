@@ -30,11 +30,11 @@ from benchmarks import tls
 from benchmarks.clusters import NAMES, OurCluster
 from benchmarks.idle import processor_ns
 from benchmarks.servers import ours
+from waypost._base.os.open_files import raise_files_max
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, bucket_of
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
-from waypost._os.open_files import raise_files_max
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.native import wire
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, bucket_of
 
 CALL_RATIO_MAX, CORE_SHARE_MAX = 1.03, 0.05
 PAIRS, CALLS = 301, 25

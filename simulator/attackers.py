@@ -17,10 +17,8 @@ from simulator.network_messages import MemberMessage, PeerFrame
 from simulator.plan import MS, stream
 from simulator.process import Process
 from simulator.violation import Violation
-from waypost._consensus.core.contract import KIND_BATCH, Ns
-from waypost._consensus.epochs.peer_messages import EpochKnown
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.commands import (
     AdmitNode,
     Attach,
     Command,
@@ -38,6 +36,8 @@ from waypost._protocol.native.commands import (
     SetHealth,
     decode_batch,
 )
+from waypost._consensus.core.contract import KIND_BATCH, Ns
+from waypost._consensus.epochs.peer_messages import EpochKnown
 from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog

@@ -17,8 +17,8 @@ from simulator.marks import Marks
 from simulator.network_messages import Reply, Request
 from simulator.plan import MS, Setting, Task
 from simulator.workload import UNCHECKED_OPERATIONS, Work, subject
+from waypost._base.protocol.native.commands import Origin, encode_part
 from waypost._consensus.core.contract import Index, Nid, Ns
-from waypost._protocol.native.commands import Origin, encode_part
 from waypost.errors import UnknownInstance, UnknownService
 
 ATTEMPT: Ns = 120 * MS

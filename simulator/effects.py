@@ -8,8 +8,8 @@ from hashlib import blake2b
 
 from simulator.checkers.watch_order import WatchEvent
 from simulator.violation import Violation
+from waypost._base.protocol.native.commands import Origin, Outcome, Refused
 from waypost._consensus.core.contract import Index, Nid
-from waypost._protocol.native.commands import Origin, Outcome, Refused
 from waypost._server.catalog.state import Applied
 from waypost.errors import TooOld
 from waypost.model import Change, ChangeKind, Health

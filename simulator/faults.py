@@ -14,8 +14,8 @@ from simulator.operator import Operator, OperatorChange
 from simulator.oracle import Oracle
 from simulator.plan import LEADER, MS, PlannedFault
 from simulator.silence import AnyOutcome, silent_providers
+from waypost._base.protocol.native.commands import encode_part
 from waypost._consensus.core.contract import Ns
-from waypost._protocol.native.commands import encode_part
 
 
 class FaultTargets(Protocol):

@@ -20,6 +20,7 @@ from simulator.oracle import Oracle
 from simulator.plan import MS
 from simulator.request_check import ProcessHistory
 from simulator.request_handling import Requests
+from waypost._base.protocol.native.commands import decode_batch
 from waypost._consensus.core.contract import (
     Boot,
     Done,
@@ -35,7 +36,6 @@ from waypost._consensus.core.settings import Settings
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import MakeCore, Member, MemberStatus, Step
 from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
-from waypost._protocol.native.commands import decode_batch
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.freshness import LinearizableReads

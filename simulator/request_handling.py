@@ -7,8 +7,8 @@ import msgspec
 from simulator.marks import Marks
 from simulator.network_messages import Reply, Request
 from simulator.oracle import Oracle
+from waypost._base.protocol.native.commands import Origin, Outcome, Refused
 from waypost._consensus.core.contract import Index
-from waypost._protocol.native.commands import Origin, Outcome, Refused
 from waypost._server.catalog.state import Catalog
 from waypost.errors import TimedOut, WaypostError
 lazy from simulator.process import Process

@@ -8,8 +8,8 @@ from typing import Final
 
 from simulator.plan import MS
 from simulator.violation import Violation
+from waypost._base.protocol.native.commands import Attach, Command, Outcome, Register
 from waypost._consensus.core.contract import Ns
-from waypost._protocol.native.commands import Attach, Command, Outcome, Register
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.errors import WaypostError

@@ -12,7 +12,7 @@ import errno as errnos
 import os
 from collections.abc import Callable, Sequence
 
-from waypost._os.files import File
+from waypost._base.os.files import File
 
 SECTOR = 512
 

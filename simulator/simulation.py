@@ -35,12 +35,12 @@ from simulator.quiescence import leaders, pending_requests, unconverged_reason
 from simulator.trace import Trace
 from simulator.violation import Violation
 from simulator.watchers import WATCHED, WATCHERS_EVERY, SimulatedWatcher
+from waypost._base.protocol.native.commands import Origin, decode_batch
 from waypost._consensus.core.contract import FOREVER, KIND_BATCH, KIND_SEAL, Index, Nid, Ns
 from waypost._consensus.core.election_timeout import TIMEOUT_FACTOR_MAX
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
-from waypost._protocol.native.commands import Origin, decode_batch
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT_NS
 

@@ -9,8 +9,8 @@ snapshots, restarts and retries.
 from typing import Literal
 
 from simulator.plan import Task
-from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check, CheckStatus, NodeEntry
+from waypost._base.protocol.native.commands import (
     Attach,
     CheckKey,
     CloseLockSession,

@@ -90,7 +90,7 @@ def _own_state_folder() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def client_faults() -> Iterator[dict[str, float]]:
     """Fail a test in which the client survived a fault, unless the test clears the result."""
-    from waypost._os.safe_logging import faults
+    from waypost._base.os.safe_logging import faults
 
     faults.clear()
     yield faults
@@ -105,7 +105,7 @@ def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.Abstrac
 
         return lambda: new_virtual_loop(request.node)
     if _entry_for(request.path, ON_SERVER_LOOP):
-        from waypost._net.event_loop import new_event_loop
+        from waypost._base.net.event_loop import new_event_loop
 
         return new_event_loop
     return asyncio.new_event_loop
@@ -128,7 +128,7 @@ def _waypost_switch() -> Callable[..., None]:
 @pytest.fixture
 def operator_socket_access(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the tests use a node's Unix socket even as the user "nobody", which a node refuses."""
-    monkeypatch.setattr("waypost._net.operator_socket._UNMAPPED_UID", -1)
+    monkeypatch.setattr("waypost._base.net.operator_socket._UNMAPPED_UID", -1)
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -76,7 +76,7 @@ STAGES = (
             "tests/system/integrations",
             "tests/system/proxy",
             "tests/unit/integrations",
-            "tests/unit/protocol",
+            "tests/unit/base/protocol",
             "tests/compat/consul/unit/test_filters.py",
             "tests/compat/nacos/unit/test_grpc.py",
             "tests/unit/server/api/rest/test_connection.py",

@@ -15,12 +15,13 @@ VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
 POSSESSIVE_GROUP = re.compile(r"(?<![\\(])\)[*+?]\+")
 CLIENT_CALLS = {
     "getLogger": (
-        r"_os/(?!safe_logging)|_net/|_client/|_calls/|_lifecycle/|integrations/|simple",
+        r"_base/os/(?!safe_logging)|_base/net/|_client/(?!balance|probes)|integrations/|simple",
         "SafeLogger",
     ),
     "create_task|ensure_future": (
         (
-            r"_os/(?!tasks|client_thread)|_net/|_client/(?!consumer/consumer_core)"
+            r"_base/os/(?!tasks|client_thread)|_base/net/|"
+            r"_client/(?!consumer/consumer_core|calls|lifecycle|probes)"
             r"|integrations/(_servers/|.*_server_patch)|simple"
         ),
         "start_task",
@@ -38,8 +39,8 @@ def client_problems(module: ast.Module, path: str) -> Iterator[str]:
 
 
 def variable_problems(module: ast.Module, path: str) -> Iterator[str]:
-    """Yield the places where ``_application`` reads the variables of its own process."""
-    if not path.startswith("_application/"):
+    """Yield the places where ``_apps.file`` reads the variables of its own process."""
+    if not path.startswith("_apps/file/"):
         return
 
     for node in ast.walk(module):

@@ -7,7 +7,7 @@ from operator import attrgetter
 from statistics import median
 
 from benchmarks.balancing.simulation import Simulation
-from waypost._balance.outcome import Outcome
+from waypost._client.balance.outcome import Outcome
 
 
 class LeastRequest:

@@ -15,10 +15,10 @@ from math import inf
 from random import Random
 from typing import NamedTuple, Protocol
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.load_weights import REPORT_S, LoadWeights
-from waypost._balance.outcome import Outcome
-from waypost._balance.pool import ServicePool
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.load_weights import REPORT_S, LoadWeights
+from waypost._client.balance.outcome import Outcome
+from waypost._client.balance.pool import ServicePool
 from waypost.model import Instance, LoadReport, Record
 
 WORKERS = 4

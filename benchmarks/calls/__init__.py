@@ -20,7 +20,7 @@ from benchmarks.calls import mutual_tls, parts, proxy
 from benchmarks.calls.deployment import Deployment
 from benchmarks.calls.report import print_table
 from benchmarks.deployed.servers import Processes
-from waypost._os.open_files import raise_files_max
+from waypost._base.os.open_files import raise_files_max
 
 PARTS = {
     "quiet": parts.quiet,

@@ -17,7 +17,7 @@ from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
 from benchmarks.fleet.processes import Clients
 from benchmarks.servers import ours
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 SMALL, MEDIUM, LARGE = 3, 20, 1_000
 HOSTS = [f"127.2.{high}.{low}" for high in range(15) for low in range(1, 101)]

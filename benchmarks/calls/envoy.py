@@ -15,7 +15,7 @@ from benchmarks.calls.deployment import HOSTS, HTTP, Deployment, Listener
 from benchmarks.calls.programs import envoy_program
 from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 
 class Sidecar(NamedTuple):

@@ -15,7 +15,7 @@ from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
 from benchmarks.idle import processor_ns
 from benchmarks.rounds import Figures, alternate
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 PER_REQUEST, PER_CONNECTION = "CPU time per request, µs", "CPU time per new connection, µs"
 PYTHON = "CPU time, \N{MULTIPLICATION SIGN} HTTPS by name"

@@ -17,7 +17,7 @@ from benchmarks.clusters import wait_for
 from benchmarks.deployed.servers import Processes
 from benchmarks.idle import processor_ns
 from benchmarks.rounds import Figures
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 CONNECTIONS = 32
 """The connections while the CPU time is measured. The latency is that of a single connection."""

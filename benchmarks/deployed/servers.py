@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 from benchmarks import load, tls
 from benchmarks.clusters import NAMES, wait_for
 from benchmarks.etcd import base64_of
-from waypost._net.free_ports import free_ports
-from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._base.net.free_ports import free_ports
+from waypost._base.protocol.access.connection_string import parse_connection_string
 
 CONNECTIONS = 100
 INSTANCE = '{"host":"127.0.0.1","port":%d,"ttl":600,"tags":["a","b"],"meta":{"v":"1"}}'

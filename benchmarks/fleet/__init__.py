@@ -19,7 +19,7 @@ from benchmarks import against
 from benchmarks.deployed.report import BASELINE
 from benchmarks.fleet import costs, failures, learners
 from benchmarks.rounds import OURS
-from waypost._os.open_files import raise_files_max
+from waypost._base.os.open_files import raise_files_max
 
 CLIENTS = {"costs": 1_000, "recovery": 3_000, "kills": 20_000, "learners": 1_000}
 """The default number of clients in each part."""

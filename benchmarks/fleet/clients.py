@@ -18,12 +18,12 @@ from unittest import mock
 import uvloop
 
 import waypost
+from waypost._base.os.client_thread import client_loop_of
 from waypost._client.core import open_core
 from waypost._client.link import channel
 from waypost._client.link.connection import NodeConnection, open_connection
 from waypost._client.registry import core_of
 from waypost._client.settings.options import connect_options
-from waypost._os.client_thread import client_loop_of
 
 STARTING_MAX = 20
 """The number of clients that connect at the same time."""

@@ -17,7 +17,7 @@ from benchmarks.fleet import processes
 from benchmarks.fleet.processes import Clients, idle_usage, usage
 from benchmarks.rounds import OURS, Figures, Targets, alternate, print_table
 from benchmarks.servers import etcd_version
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 NEW = "CPU per new client, µs"
 IDLE = "CPU per idle client, µs/s"

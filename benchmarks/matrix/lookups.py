@@ -14,7 +14,7 @@ from benchmarks.calls.programs import installed
 from benchmarks.matrix.bench import PORT, Api, Bench, Row, catalog, until
 from benchmarks.matrix.runner import Group
 from benchmarks.rounds import OURS
-from waypost._net.protobuf import FieldValues, message
+from waypost._base.net.protobuf import FieldValues, message
 
 CONSUL = "Consul"
 _POLLS = {

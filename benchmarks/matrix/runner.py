@@ -15,7 +15,7 @@ from typing import NamedTuple
 from benchmarks.against import ROOT
 from benchmarks.matrix.bench import Bench, Row, cpu_s
 from benchmarks.rounds import OURS, format_number, markdown
-from waypost._os.open_files import raise_files_max
+from waypost._base.os.open_files import raise_files_max
 
 ROUNDS = 3
 LONG_ROUND_S = 0.3

@@ -20,7 +20,7 @@ from pathlib import Path
 from benchmarks.against import ROOT
 from benchmarks.results.headline import headline_pages
 from benchmarks.results.sections import CHART, DOCS, RESULTS, SECTIONS, Pages
-from waypost._os.open_files import raise_files_max
+from waypost._base.os.open_files import raise_files_max
 
 
 def main(arguments: Sequence[str] = ()) -> int:

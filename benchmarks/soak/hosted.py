@@ -28,7 +28,7 @@ from benchmarks.clusters import wait_for
 from benchmarks.deployed import servers
 from benchmarks.servers import PYTHON
 from benchmarks.soak.programs import serve_grpc
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 REPLICAS = 3
 CHANGES_PER_S = 6

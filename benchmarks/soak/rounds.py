@@ -14,7 +14,7 @@ import grpc
 from envoy.service.discovery.v3 import ads_pb2_grpc, discovery_pb2
 
 import waypost
-from waypost._net.host_port import split_host_port
+from waypost._base.net.host_port import split_host_port
 
 TIMEOUT_S = 10.0
 """The time limit for one request, with a wide margin for a busy machine."""

@@ -6,8 +6,8 @@ import msgspec
 from msgspec import inspect as types
 
 from docgen.reference.markdown import code, prose, table
-from waypost._application.entries import value_text
-from waypost._application.tables import (
+from waypost._apps.file.entries import value_text
+from waypost._apps.file.tables import (
     INNER_TABLES,
     RELEASE_KEYS,
     TABLES,
@@ -15,7 +15,7 @@ from waypost._application.tables import (
     ConfigurationFile,
     ServiceTable,
 )
-from waypost._protocol.durations import DURATION_PATTERN
+from waypost._base.protocol.durations import DURATION_PATTERN
 from waypost.model._limits import ENTRIES_MAX, REQUEST_BYTES_MAX
 
 _NAMES = {

@@ -6,6 +6,8 @@ import click
 
 from docgen.reference import cli
 from docgen.reference.markdown import code, codes, fenced, table
+from waypost._base.connection_files import ADDRESS_VARIABLE
+from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 from waypost._cli.serve.config import FILE
 from waypost._client.settings.variables import (
     ACCESS_LOG_VARIABLE,
@@ -19,8 +21,6 @@ from waypost._client.settings.variables import (
     VERSION_VARIABLE,
     ZONE_VARIABLE,
 )
-from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol.access.addresses import ADDRESS_DEFAULT, PORT_DEFAULT
 
 VARIABLES = {
     ADDRESS_VARIABLE: (

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from docgen.reference.fields import Structs
 from docgen.reference.markdown import code, codes, fenced, paragraphs, prose, table
-from waypost._protocol.calls.service_hosts import DOMAINS
+from waypost._base.protocol.calls.service_hosts import DOMAINS
 from waypost._server.api.http_server.connection import IDLE_MS
 from waypost._server.api.http_server.hosts import PRIVATE_DOMAINS
 from waypost._server.api.rest.bodies import ChangeEvent

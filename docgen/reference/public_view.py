@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import griffe
 
-_INTERNAL = ("_application", "_cli", "_consensus", "_deploy", "_server", "_supervisor")
+_INTERNAL = ("_apps", "_cli", "_consensus", "_server")
 _LITERAL_BLOCK = re.compile(r"::\n\n((?: {4}.*\n?|\n)+)")
 _ATTRIBUTES = re.compile(r"\n\nAttributes:\n((?: {4}.*\n?)+)")
 _ATTRIBUTE = re.compile(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", re.MULTILINE)

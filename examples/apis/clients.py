@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import waypost
-from waypost._net.host_port import join_host_port, split_host_port
+from waypost._base.net.host_port import join_host_port, split_host_port
 
 LOOK_EVERY_S: Final = 0.005
 """How often to read a client's cached instance list.

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import waypost
 from examples.apis.clients import EUREKA_S, WHO, own_stdout
-from waypost._net.host_port import split_host_port
+from waypost._base.net.host_port import split_host_port
 
 HOST: Final = "127.0.0.1"
 REPORT_EVERY_S: Final = 1.0

@@ -24,9 +24,9 @@ from rich.table import Table
 from rich.text import Text
 
 from examples.apis.clients import WHO
+from waypost._base.net.host_port import split_host_port
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen, ms_since
-from waypost._net.host_port import split_host_port
 
 SERVICE: Final = "orders"
 SEEN: Final = "●"

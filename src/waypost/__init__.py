@@ -26,12 +26,33 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-from waypost._installation import Installation as _Installation
-from waypost._installation import __version__ as __version__
-lazy from waypost._balance.explanation import Candidate, Choice
-lazy from waypost._calls.balancer import Balancer
-lazy from waypost._calls.report import AttemptReport, CallReport, explain
-lazy from waypost._calls.request import CallRequest
+from waypost._base.installation import Installation as _Installation
+from waypost._base.installation import __version__ as __version__
+lazy from waypost._base.protocol.access.credentials import AuthMode
+lazy from waypost._base.protocol.calls.call_settings import PolicyName
+lazy from waypost._base.protocol.health_checks import CheckKind, CheckState, CheckStatus
+lazy from waypost._base.protocol.native.commands import OverrideField
+lazy from waypost._base.protocol.native.provider_wire import Checked, Drained
+lazy from waypost._base.protocol.native.wire import (
+    Consistency,
+    NodeStatus,
+    ServiceSummary,
+    SiteStatus,
+)
+lazy from waypost._base.protocol.overrides import HostDrain, InstanceOverride, OverrideList
+lazy from waypost._base.protocol.problems import NodeProblem, Severity
+lazy from waypost._base.protocol.reports.traffic import TrafficSource
+lazy from waypost._base.protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
+lazy from waypost._base.protocol.routing.rollouts import RolloutList, RolloutStatus, VersionFigures
+lazy from waypost._base.protocol.routing.rules import (
+    Rollout,
+    RolloutLabel,
+    RolloutState,
+    Split,
+    SplitList,
+)
+lazy from waypost._base.protocol.versions import Build
+lazy from waypost._client.balance.explanation import Candidate, Choice
 lazy from waypost._client.blocking import (
     BlockingCall,
     BlockingRegistration,
@@ -39,6 +60,9 @@ lazy from waypost._client.blocking import (
     BlockingService,
     BlockingWatch,
 )
+lazy from waypost._client.calls.balancer import Balancer
+lazy from waypost._client.calls.report import AttemptReport, CallReport, explain
+lazy from waypost._client.calls.request import CallRequest
 lazy from waypost._client.connect import Connector, connect
 lazy from waypost._client.consumer.service_handle import Service, ServiceCall
 lazy from waypost._client.consumer.watch import Watch
@@ -48,25 +72,6 @@ lazy from waypost._client.provider.desired_state import RegistrationState
 lazy from waypost._client.provider.registration import PendingRegistration, Registration
 lazy from waypost._client.registry import Registry, ServiceList
 lazy from waypost._client.settings import extras as _extras
-lazy from waypost._protocol.access.credentials import AuthMode
-lazy from waypost._protocol.calls.call_settings import PolicyName
-lazy from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
-lazy from waypost._protocol.native.commands import OverrideField
-lazy from waypost._protocol.native.provider_wire import Checked, Drained
-lazy from waypost._protocol.native.wire import Consistency, NodeStatus, ServiceSummary, SiteStatus
-lazy from waypost._protocol.overrides import HostDrain, InstanceOverride, OverrideList
-lazy from waypost._protocol.problems import NodeProblem, Severity
-lazy from waypost._protocol.reports.traffic import TrafficSource
-lazy from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan
-lazy from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus, VersionFigures
-lazy from waypost._protocol.routing.rules import (
-    Rollout,
-    RolloutLabel,
-    RolloutState,
-    Split,
-    SplitList,
-)
-lazy from waypost._protocol.versions import Build
 lazy from waypost.errors import (
     CorruptData,
     Denied,

@@ -7,13 +7,13 @@ calls over instances that do not come from a Waypost client.
 from collections.abc import Callable, Collection, Iterable
 from typing import cast
 
-from waypost._balance.affinity import AffinityKey
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome, outcome_of_grpc_code, outcome_of_status
-from waypost._balance.policy import Endpoint, PolicyFunction
-from waypost._balance.policy_names import validate_keyed
-from waypost._balance.pool import ServicePool
-from waypost._protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._client.balance.affinity import AffinityKey
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome, outcome_of_grpc_code, outcome_of_status
+from waypost._client.balance.policy import Endpoint, PolicyFunction
+from waypost._client.balance.policy_names import validate_keyed
+from waypost._client.balance.pool import ServicePool
 from waypost.model import InstanceId, Record, ServiceName
 
 __all__ = [

@@ -10,7 +10,7 @@ import pytest
 import schemathesis
 
 from tests.support.nodes import server_in_thread
-from waypost._probes.dialing import NotDialled
+from waypost._client.probes.dialing import NotDialled
 from waypost._server.api.rest.openapi import document
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost._server.transport.dialer import Dialer

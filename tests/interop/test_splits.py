@@ -12,7 +12,7 @@ from tests.support.clients.nacos.programs import Client
 from tests.support.nodes import server_config
 from tests.support.ports import free_ports
 from tests.support.waiting import poll_until
-from waypost._net.event_loop import new_event_loop
+from waypost._base.net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
 from waypost.model import Instance
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.compat.across.system.test_hostile_tenant import new_entrance, run_attacks
 from tests.support.steps import StallMeter
 from tests.system.security.two_tenants import SUBJECTS
-from waypost._net.event_loop import new_event_loop
+from waypost._base.net.event_loop import new_event_loop
 
 SHOWN = 3
 STALL_S_MAX = 0.5

@@ -20,9 +20,9 @@ import uvloop
 from benchmarks import load
 from benchmarks.servers import Ours, ours, processor_s
 from tests.support.nacos_peer import STREAM, UNARY, Peer, payload, read
-from waypost._os.open_files import raise_files_max
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.os.open_files import raise_files_max
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import encode_frame
 from waypost.model import Instance
 
 ROUNDS = 5

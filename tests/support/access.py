@@ -20,8 +20,8 @@ from typing import Any, Final
 import pytest
 
 from tests.gate import kind_of
-from waypost._protocol.access.identities import EVERYTHING, Grants, sha256_of, token_of
-from waypost._protocol.native.commands import Command, PutIdentity, SetAccess
+from waypost._base.protocol.access.identities import EVERYTHING, Grants, sha256_of, token_of
+from waypost._base.protocol.native.commands import Command, PutIdentity, SetAccess
 from waypost._server.catalog.access.identities import put_identity, set_access
 from waypost._server.registry.auth import connections
 from waypost._server.registry.auth.principals import (

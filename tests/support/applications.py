@@ -2,14 +2,14 @@
 
 from typing import Any, Literal
 
-from waypost._protocol.native.applications import (
+from waypost._base.protocol.native.applications import (
     ApplicationRecord,
     Placement,
     RecordedProgram,
     instance_id_of,
 )
-from waypost._protocol.native.commands import Apply, PutApplication, Register
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
+from waypost._base.protocol.native.commands import Apply, PutApplication, Register
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._server.app import Server
 from waypost.model import Health, Instance
 

@@ -14,8 +14,8 @@ import pytest
 
 import waypost
 from tests.support.waiting import TIMEOUT_S
-from waypost._calls.reuse import reuse_of
-from waypost._calls.router import close_shared_clients
+from waypost._client.calls.reuse import reuse_of
+from waypost._client.calls.router import close_shared_clients
 
 CALLERS = ("httpx", "httpx async", "httpx2", "httpx2 async", "requests", "urllib3", "aiohttp")
 

@@ -16,7 +16,7 @@ from typing import Any, Self
 from tests.support.nodes import LocalServer, server_config
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
+from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState
 from waypost._server.cluster.node_config import NodeConfig
 from waypost.errors import Unavailable
 

@@ -4,12 +4,12 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from waypost._protocol.access.identities import Grants, validate_grants
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.access.identities import Grants, validate_grants
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.app import Server
 from waypost._server.catalog.state import Applied
 

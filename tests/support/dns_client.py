@@ -10,7 +10,7 @@ from typing import Any
 from dnslib import DNSRecord
 
 from tests.support.nodes import running_server
-from waypost._net.host_port import split_host_port
+from waypost._base.net.host_port import split_host_port
 from waypost._server.app import Server
 from waypost.model import Instance
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from dnslib import EDNS0, RCODE, DNSRecord
 
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.api.dns.message import Question
 from waypost._server.api.dns.replies import Alias, LargeQuery, Replies
 from waypost._server.api.dns.settings import DnsSettings

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from waypost._extensions import apis, extensions
+from waypost._base.extensions import apis, extensions
 
 _COMPAT: Final = Path(__file__).parents[1] / "compat"
 _ACROSS: Final = {"agent", "consul", "eureka", "nacos", "sync", "xds"}

@@ -2,7 +2,7 @@
 
 from itertools import takewhile
 
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 
 _NAMES = list(vars(wire))
 FRAME_KINDS: dict[str, int] = {

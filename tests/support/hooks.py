@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.support.ports import free_port
-from waypost._lifecycle.hook import Hook
-from waypost._lifecycle.load_meter import LoadMeter
-from waypost._lifecycle.observer import Observer
-from waypost._lifecycle.sockets import Listening
+from waypost._client.lifecycle.hook import Hook
+from waypost._client.lifecycle.load_meter import LoadMeter
+from waypost._client.lifecycle.observer import Observer
+from waypost._client.lifecycle.sockets import Listening
 
 
 def hook_with(meter: LoadMeter) -> Any:

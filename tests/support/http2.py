@@ -6,8 +6,8 @@ from typing import Any
 import ngh2
 
 from tests.support.streams import MemoryTransport
-from waypost._net.http.h2_connection import Http2Connection
-from waypost._net.http.stream import Header
+from waypost._base.net.http.h2_connection import Http2Connection
+from waypost._base.net.http.stream import Header
 
 
 def request_fields(*headers: Header, method: bytes = b"POST") -> list[Header]:

@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import waypost
-from waypost._proxy.outbound.upstreams import open_fixed
-from waypost._proxy.server import Proxy
+from waypost._apps.proxy.outbound.upstreams import open_fixed
+from waypost._apps.proxy.server import Proxy
 
 
 @asynccontextmanager

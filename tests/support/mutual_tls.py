@@ -15,9 +15,9 @@ from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import Cli, NodeProcess, Process, Result
 from tests.support.waiting import TIMEOUT_S, poll_until
-from waypost._net.tls import load_chain
-from waypost._protocol.access import certificates
-from waypost._protocol.access.mutual_tls import server_name_of, spiffe_id_of
+from waypost._base.net.tls import load_chain
+from waypost._base.protocol.access import certificates
+from waypost._base.protocol.access.mutual_tls import server_name_of, spiffe_id_of
 
 PROGRAM = sys.executable, str(Path(__file__).with_name("protected_program.py"))
 DAY = datetime.timedelta(days=1)

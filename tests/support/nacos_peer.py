@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import ngh2
 
-from waypost._net.protobuf import FieldValues, message
+from waypost._base.net.protobuf import FieldValues, message
 
 UNARY, STREAM = "/Request/request", "/BiRequestStream/requestBiStream"
 

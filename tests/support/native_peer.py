@@ -6,10 +6,10 @@ from typing import Any
 
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import TIMEOUT_S
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import ClientCommand, Outcome, Refused, Register
+from waypost._base.protocol.native.frames import Frame, FrameReader, encode_frame
 from waypost._client.link.connection import error_of
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import ClientCommand, Outcome, Refused, Register
-from waypost._protocol.native.frames import Frame, FrameReader, encode_frame
 from waypost.model import Instance
 
 RESPONSES = {

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 
 import waypost
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.versions import NEWEST
 
 NEXT_VERSION = NEWEST + 1
-_IMPORT = "from waypost._protocol.native.commands import NextEvent"
+_IMPORT = "from waypost._base.protocol.native.commands import NextEvent"
 _EDITS = (
-    ("_protocol/versions.py", "\nclass Build(", f"NEWEST = {NEXT_VERSION}\nclass Build("),
+    ("_base/protocol/versions.py", "\nclass Build(", f"NEWEST = {NEXT_VERSION}\nclass Build("),
     (
-        "_protocol/native/commands.py",
+        "_base/protocol/native/commands.py",
         "\nclass ActFor(",
         (
             "class NextEvent(FireEvent, frozen=True, array_like=True, tag=999):\n"
@@ -27,7 +27,7 @@ _EDITS = (
             "class ActFor("
         ),
     ),
-    ("_protocol/native/commands.py", "    | ActFor\n", "    | ActFor\n    | NextEvent\n"),
+    ("_base/protocol/native/commands.py", "    | ActFor\n", "    | ActFor\n    | NextEvent\n"),
     (
         "_server/catalog/apply.py",
         "\nCOMMANDS: Final[dict[type, _Handler]] = {",
@@ -44,7 +44,7 @@ def build_next_release(directory: Path) -> dict[str, str]:
     """
     package = directory / "waypost"
     shutil.copytree(Path(waypost.__file__).parent, package)
-    (package / "_protocol/commit.txt").write_text("next")
+    (package / "_base/protocol/commit.txt").write_text("next")
     for name, old, new in _EDITS:
         source = (package / name).read_text()
         assert source.count(old) == 1, f"{name} no longer contains {old!r}. Update _EDITS."

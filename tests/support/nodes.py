@@ -19,8 +19,8 @@ import httpx2
 from tests.support import access
 from tests.support.extensions import enabled_apis
 from tests.support.waiting import TIMEOUT_S
-from waypost._net.event_loop import new_event_loop
-from waypost._net.host_port import split_host_port
+from waypost._base.net.event_loop import new_event_loop
+from waypost._base.net.host_port import split_host_port
 from waypost._server.app import Server, ServerThread
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import ServerConfig

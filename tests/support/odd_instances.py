@@ -5,7 +5,7 @@ Every service name starts with ``odd``, so that one grant covers all of them.
 
 import json
 
-from waypost._protocol.health_checks import Check
+from waypost._base.protocol.health_checks import Check
 from waypost.model import Instance
 
 NAMES = (

@@ -5,7 +5,7 @@ must be known in advance, must survive a restart, or must refuse connections. It
 every other address and for UDP, and so is the TCP port 1000 above it. Port 0 promises none of this.
 """
 
-from waypost._net.free_ports import free_ports
+from waypost._base.net.free_ports import free_ports
 
 __all__ = ["free_port", "free_ports"]
 

@@ -9,10 +9,10 @@ from tests.support.namespaces import PORT
 from tests.support.ports import free_ports
 from tests.support.processes import NodeProcess
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.frames import Frame, FrameReader, encode_frame
 from waypost._client.link.connection import error_of
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.frames import Frame, FrameReader, encode_frame
 from waypost.errors import WaypostError
 
 

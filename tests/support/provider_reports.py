@@ -7,7 +7,7 @@ from unittest import mock
 
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
 
 
 class ProviderReports:

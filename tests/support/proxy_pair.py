@@ -12,19 +12,19 @@ from pathlib import Path
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
-from waypost._calls.mutual_tls import MutualTls
+from waypost._apps.proxy.inbound.entrance import Entrance
+from waypost._apps.proxy.inbound.program import LocalRoute, Program
+from waypost._apps.proxy.inbound.server import InboundProxy
+from waypost._apps.proxy.outbound.dialer import Dialer
+from waypost._base.net.connection import Connections
+from waypost._base.net.tunnel import Tunnel, TunnelEnd
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.mutual_tls import ProtectionRequest, server_name_of
+from waypost._base.protocol.calls.destinations import Destination
 from waypost._client.admin import request_protection
+from waypost._client.calls.mutual_tls import MutualTls
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.settings.options import connect_options
-from waypost._net.connection import Connections
-from waypost._net.tunnel import Tunnel, TunnelEnd
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.mutual_tls import ProtectionRequest, server_name_of
-from waypost._protocol.calls.destinations import Destination
-from waypost._proxy.inbound.entrance import Entrance
-from waypost._proxy.inbound.program import LocalRoute, Program
-from waypost._proxy.inbound.server import InboundProxy
-from waypost._proxy.outbound.dialer import Dialer
 
 
 @dataclass

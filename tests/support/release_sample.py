@@ -15,21 +15,21 @@ import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.paths import SAMPLES
 from tests.support.secured import bearer, connection_string_for, subject
-from waypost._client.admin import read_backup
-from waypost._protocol.access.identities import OPERATOR, Grants, sha256_of
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native import commands as c
-from waypost._protocol.native.applications import (
+from waypost._base.protocol.access.identities import OPERATOR, Grants, sha256_of
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native import commands as c
+from waypost._base.protocol.native.applications import (
     ApplicationRecord,
     Departure,
     Placement,
     RecordedProgram,
     RecordedRelease,
 )
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rules import Rollout, RoutingRule
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule
+from waypost._base.protocol.versions import NEWEST
+from waypost._client.admin import read_backup
 from waypost._server.engine.etcd import registry_setup
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.etcd_client import rpc

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 import waypost
 from tests.support.waiting import wait_until
-from waypost._protocol.access import certificates
+from waypost._base.protocol.access import certificates
 
 CLOSE_DELAY_S = 0.02
 """The delay before a fault closes the connection, so that the client first reads the headers."""

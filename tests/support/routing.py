@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from waypost._protocol.routing.rollout_plan import DURATION_MS_MAX, RolloutPlan
-from waypost._protocol.routing.rules import Rollout, RoutingRule
+from waypost._base.protocol.routing.rollout_plan import DURATION_MS_MAX, RolloutPlan
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.app import Server
 
 

@@ -32,7 +32,7 @@ _STORED: Final = (
 """The outermost types in the log, snapshots, backups, data directories and etcd."""
 _FORMER_NAMES: Final = {"_Payload": "Frame"}
 _STORING_MODULES: Final = (
-    "_protocol/native/commands.py",
+    "**/native/commands.py",
     "_consensus/core/epoch.py",
     "_server/catalog/**/*.py",
     "_server/cluster/data_directory.py",
@@ -49,6 +49,7 @@ def describe() -> Schema:
     client decodes, and ``requests`` those that a node decodes.
     """
     package = Path(importlib.import_module("waypost").__path__[0])
+    protocol = "_base/protocol" if (package / "_base").exists() else "_protocol"  # Up to 1.1
     structs: Schema = {}
 
     stored = {}
@@ -59,7 +60,7 @@ def describe() -> Schema:
     assert set(stored) == set(_STORED), f"Update _STORING_MODULES for {set(_STORED) - set(stored)}."
 
     messages: dict[str, list[Schema]] = {}
-    for name, value in _definitions(package, "_protocol/**/*.py", "model/*.py"):
+    for name, value in _definitions(package, f"{protocol}/**/*.py", "model/*.py"):
         decoder = getattr(value, "__self__", None)
         if isinstance(decoder, msgspec.msgpack.Decoder | msgspec.json.Decoder):
             decoded: Any = decoder.type
@@ -75,12 +76,12 @@ def describe() -> Schema:
     read_by_nodes = set[str]()
     for path in package.rglob("*.py"):
         folder = path.relative_to(package).parts[0]
-        if folder != "_protocol":
+        if not path.is_relative_to(package / protocol):
             readers = read_by_nodes if folder in _NODE_PACKAGES else read_by_clients
             readers.update(_decoded_names(path.read_text()))
 
     return {
-        "newest": importlib.import_module("waypost._protocol.versions").NEWEST,
+        "newest": importlib.import_module(f"waypost.{protocol.replace('/', '.')}.versions").NEWEST,
         "structs": structs,
         "stored": stored,
         "messages": messages,

@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from tests.support.tcp import tcp_server
+from waypost._base.protocol.access.addresses import Address, parse_addresses
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Outcome, Register
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost._client.core import ClientCore
 from waypost._client.registry import Registry
 from waypost._client.settings.options import ConnectOptions
-from waypost._protocol.access.addresses import Address, parse_addresses
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Outcome, Register
-from waypost._protocol.native.frames import FrameReader, encode_frame
 
 Responder = Callable[["Peer", int, bytes], None]
 

@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from tests.support.native_peer import Peer
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.admin_wire import AccessRequest, AccessState
+from waypost._base.protocol.native.commands import LogIn
 from waypost._client.admin import request_access
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.admin_wire import AccessRequest, AccessState
-from waypost._protocol.native.commands import LogIn
 from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 
-from waypost._protocol.native.applications import (
+from waypost._base.protocol.native.applications import (
     ApplicationRecord,
     Confirmation,
     Placement,

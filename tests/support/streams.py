@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from waypost._net.http.stream import Header, Part, Request, Response, StreamError, index_of
+from waypost._base.net.http.stream import Header, Part, Request, Response, StreamError, index_of
 
 
 def request_head(method: bytes, *headers: Header) -> Request:

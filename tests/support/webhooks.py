@@ -8,7 +8,7 @@ from typing import Any
 from aiohttp import web
 
 from tests.support.waiting import wait_until
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
 from waypost._server.app import Server
 from waypost.model import Instance
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from tests.support.process_cluster import RawConnection
 from tests.support.waiting import wait_until
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Register
 from waypost.errors import WaypostError
 from waypost.model import Instance
 

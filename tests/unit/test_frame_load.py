@@ -6,8 +6,8 @@ import pytest
 
 from benchmarks.frames import BenchConnection, connect_all
 from tests.support.scripted_node import Peer, scripted
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.native import wire
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.native import wire
 from waypost.errors import Unavailable
 
 

@@ -12,13 +12,13 @@ PACKAGE = ROOT / "src" / "waypost"
 
 # A module uses the logger of the first prefix that matches its path.
 LOGGERS = {
-    "_os/": "waypost.client",
-    "_client/": "waypost.client",
+    "_base/os/": "waypost.client",
     "simple/": "waypost.client",
-    "_proxy/": "waypost.client",
-    "_calls/access_log.py": "waypost.access",
-    "_calls/": "waypost.integrations",
-    "_lifecycle/": "waypost.integrations",
+    "_apps/proxy/": "waypost.client",
+    "_client/calls/access_log.py": "waypost.access",
+    "_client/calls/": "waypost.integrations",
+    "_client/lifecycle/": "waypost.integrations",
+    "_client/": "waypost.client",
     "integrations/": "waypost.integrations",
     "_compat/agent/": "waypost.agent",
     "_server/api/dns/": "waypost.api.dns",

@@ -11,8 +11,8 @@ from docgen import reference
 from docgen.reference import cli, configuration
 from tests import public_api
 from tests.support.paths import ROOT
+from waypost._base.protocol.access.identities import token_of
 from waypost._client.settings.options import connect_options
-from waypost._protocol.access.identities import token_of
 from waypost._server.registry.metrics import DEFINITIONS
 
 pytestmark = pytest.mark.slow

@@ -16,9 +16,9 @@ import pytest
 
 from tests.support.echo_app import App
 from tests.support.processes import run_process
+from waypost._base.net.host_port import split_host_port
 from waypost._client.consumer import subscribers
-from waypost._lifecycle.sockets import own_listener
-from waypost._net.host_port import split_host_port
+from waypost._client.lifecycle.sockets import own_listener
 from waypost.errors import Invalid, NoInstance, Unavailable
 from waypost.model import Instance
 from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry, _consumer, _registry

@@ -25,12 +25,12 @@ from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Issuer, Node, Program
 from tests.virtual.verdict import Finding
 from tests.virtual.world import inside
+from waypost._base.protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
 from waypost._client.admin import request_access, request_configuration
-from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
 from waypost._server.config import HTTPS_PORT
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import Denied, Rejected, Unauthenticated, WaypostError

@@ -39,15 +39,15 @@ from tests.virtual.programs import (
     PythonProvider,
 )
 from tests.virtual.world import current_world
+from waypost._base.protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.native.admin_wire import AccessRequest, ClusterRequest
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.provider_wire import Drained
 from waypost._client.admin import request_access, request_cluster, request_configuration
-from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, sha256_of
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.calls.call_settings import PolicyName
-from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.native.provider_wire import Drained
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.seen_clients import RECENT_S

@@ -14,9 +14,9 @@ from typing import Final, Self
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import PythonConsumer, PythonProvider
 from tests.virtual.verdict import Finding, judge, was_disturbed
-from waypost._protocol.reports.traffic import REPORT_S
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rules import RoutingRule, rollout_text
+from waypost._base.protocol.reports.traffic import REPORT_S
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rules import RoutingRule, rollout_text
 from waypost._server.features.traffic.rollouts.holds import SHORT_STEP_MS
 
 SERVICE: Final = "orders"

@@ -26,15 +26,15 @@ import pytest
 
 from tests.virtual.clocks import running
 from tests.virtual.network import Socket, TcpSocket, UdpSocket
+from waypost._base.net import free_ports as ports
+from waypost._base.net.host_names import is_ip_address
+from waypost._base.os import rng
+from waypost._base.os.client_thread import ClientLoop
 from waypost._cli import options
 from waypost._client import core
 from waypost._client.consumer import consumer_core
 from waypost._client.provider import own_host
 from waypost._consensus.storage import disk
-from waypost._net import free_ports as ports
-from waypost._net.host_names import is_ip_address
-from waypost._os import rng
-from waypost._os.client_thread import ClientLoop
 from waypost._server import app
 from waypost._server.api.rest import console_handlers
 from waypost._server.cluster import scheduled_backups

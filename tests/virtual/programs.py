@@ -29,14 +29,14 @@ from tests.support.extensions import enabled_apis
 from tests.support.jwts import sign
 from tests.support.waiting import wait_until
 from tests.virtual.world import Process, current_world, inside
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.native.provider_wire import Drained
+from waypost._base.protocol.routing.readiness import ReadyRequest
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.lifecycle.settings import CONFIRM_S, LINGER_S
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
-from waypost._lifecycle.settings import CONFIRM_S, LINGER_S
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.calls.call_settings import PolicyName
-from waypost._protocol.native.provider_wire import Drained
-from waypost._protocol.routing.readiness import ReadyRequest
-from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import NATIVE_PORT, ServerConfig

@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Agent, DnsConsumer, Issuer, Program, PythonConsumer
 from tests.virtual.verdict import Finding, judge
-from waypost._protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.calls.call_settings import PolicyName
 
 SERVICES: Final = {"orders": "python", "web": "consul"}
 """The API with which each service registers."""

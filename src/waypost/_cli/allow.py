@@ -16,6 +16,19 @@ from typing import Any, Final
 import click
 import msgspec
 
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.connection_string import connection_text, parse_connection_string
+from waypost._base.protocol.access.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
+from waypost._base.protocol.access.identities import (
+    Grants,
+    find_list,
+    grants_text,
+    sha256_of,
+    token_of,
+    validate_identity_name,
+)
+from waypost._base.protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
+from waypost._base.user_files import read_user_file
 from waypost._cli import exits, output
 from waypost._cli.client_commands import run
 from waypost._cli.options import (
@@ -30,19 +43,6 @@ from waypost._cli.output import echo
 from waypost._cli.secret_output import deliver, make_private, output_option
 from waypost._client.admin import request_access
 from waypost._client.settings.variables import NO_NAMESPACE
-from waypost._os.terminal import warn
-from waypost._protocol.access.connection_string import connection_text, parse_connection_string
-from waypost._protocol.access.credentials import SECRET_BYTES, WITHOUT_TOKEN, validate_token
-from waypost._protocol.access.identities import (
-    Grants,
-    find_list,
-    grants_text,
-    sha256_of,
-    token_of,
-    validate_identity_name,
-)
-from waypost._protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
-from waypost._user_files import read_user_file
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
 MODES: Final = {

@@ -13,17 +13,27 @@ from typing import Any, Final, Literal
 
 import click
 
-from waypost._application import differences
-from waypost._application.entries import entry_text, line_text, table_of
-from waypost._application.environments import in_environment, refuse_ambient
-from waypost._application.files import (
+from waypost._apps.deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
+from waypost._apps.file import differences
+from waypost._apps.file.entries import entry_text, line_text, table_of
+from waypost._apps.file.environments import in_environment, refuse_ambient
+from waypost._apps.file.files import (
     Configuration,
     configuration_of,
     namespace_in,
     read_documents,
     with_file,
 )
-from waypost._application.tables import TABLES, values_of
+from waypost._apps.file.tables import TABLES, values_of
+from waypost._base.os.terminal import visible, warn
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import (
+    ConfigurationRequest,
+    ConfigurationResult,
+    validate_header,
+)
+from waypost._base.protocol.native.declarations import NAMED_KINDS, EntryChange
 from waypost._cli import exits, output
 from waypost._cli.client_commands import default_namespace, run
 from waypost._cli.options import (
@@ -36,16 +46,6 @@ from waypost._cli.options import (
 )
 from waypost._cli.output import echo
 from waypost._client.admin import request_configuration
-from waypost._deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
-from waypost._os.terminal import visible, warn
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import (
-    ConfigurationRequest,
-    ConfigurationResult,
-    validate_header,
-)
-from waypost._protocol.native.declarations import NAMED_KINDS, EntryChange
 from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX

@@ -8,14 +8,14 @@ from typing import Any
 
 import click
 
+from waypost._base.os.terminal import visible_json
+from waypost._base.protocol.access.connection_string import connection_text, parse_connection_string
+from waypost._base.protocol.json_views import AUDIT_GAPS
+from waypost._base.protocol.native import admin_wire, wire
 from waypost._cli import exits, output
 from waypost._cli.client_commands import run
 from waypost._cli.options import duration, json_option, server_option
 from waypost._client.admin import read_audit, request_access, request_cluster
-from waypost._os.terminal import visible_json
-from waypost._protocol.access.connection_string import connection_text, parse_connection_string
-from waypost._protocol.json_views import AUDIT_GAPS
-from waypost._protocol.native import admin_wire, wire
 from waypost.errors import Rejected
 
 _OWN_COLUMNS = ("what", "refused")

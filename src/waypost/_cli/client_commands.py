@@ -13,13 +13,13 @@ lazy import json
 import click
 
 import waypost
+from waypost._base.os.terminal import visible_json, warn
+from waypost._base.protocol.access.connection_string import parse_connection_string, without_token
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.native.programs import ProgramHealth, not_a_service
 from waypost._cli.exits import PIPE_CLOSED, exit_code_of
 from waypost._cli.options import is_json_chosen, json_option, namespace_option, server_option
 from waypost._client.registry import core_of
-from waypost._os.terminal import visible_json, warn
-from waypost._protocol.access.connection_string import parse_connection_string, without_token
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native.programs import ProgramHealth, not_a_service
 from waypost.errors import (
     Invalid,
     Overloaded,

@@ -11,6 +11,18 @@ from typing import Any, Final
 import click
 import msgspec
 
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.member_names import validate_member_name
+from waypost._base.protocol.native.admin_wire import (
+    UNREACHABLE,
+    AccessRequest,
+    ClusterOperation,
+    ClusterRequest,
+    ClusterState,
+    MemberView,
+)
+from waypost._base.protocol.versions import NEWEST
 from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for
 from waypost._cli.client_commands import run
@@ -28,18 +40,6 @@ from waypost._cli.recover import recover
 from waypost._cli.secret_output import deliver, make_private, output_option
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._client.settings.extras import require_server
-from waypost._os.terminal import warn
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.member_names import validate_member_name
-from waypost._protocol.native.admin_wire import (
-    UNREACHABLE,
-    AccessRequest,
-    ClusterOperation,
-    ClusterRequest,
-    ClusterState,
-    MemberView,
-)
-from waypost._protocol.versions import NEWEST
 from waypost._server.pki.cluster_secret import (
     generate_cluster_secret,
     generate_invite,

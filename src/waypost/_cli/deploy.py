@@ -12,15 +12,15 @@ from typing import Final
 
 import click
 
+from waypost._apps.deploy import requests
+from waypost._apps.deploy.planning.coordinator import Deploy, DeployOptions
+from waypost._apps.deploy.shipping.receiver import Receiver
+from waypost._apps.deploy.shipping.shipment import BuildFailed, Shipment, read_project
+from waypost._base.os.terminal import visible, warn
+from waypost._base.protocol.native.applications import short_name
 from waypost._cli import exits, output
 from waypost._cli.machine_options import as_machine_option, chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
-from waypost._deploy import requests
-from waypost._deploy.planning.coordinator import Deploy, DeployOptions
-from waypost._deploy.shipping.receiver import Receiver
-from waypost._deploy.shipping.shipment import BuildFailed, Shipment, read_project
-from waypost._os.terminal import visible, warn
-from waypost._protocol.native.applications import short_name
 
 _THIS_MACHINE: Final = ""
 """The target for which ``requests.connect`` starts a local process instead of ssh."""

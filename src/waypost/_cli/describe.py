@@ -17,32 +17,32 @@ import msgspec
 lazy from rich.text import Text
 
 import waypost
-from waypost._application.entries import calls_text
-from waypost._cli import exits, output
-from waypost._cli.client_commands import client_command
-from waypost._cli.history import HEADINGS, newest_first, rows_of
-from waypost._cli.output import styled
-from waypost._cli.overrides import override_text
-from waypost._client.registry import core_of
-from waypost._client.service_details import details_of
-from waypost._deploy.enforcement import protection_lines
-from waypost._lifecycle.settings import OTHER_PORTS_KEY
-from waypost._protocol.health_checks import CheckState
-from waypost._protocol.json_views import instance_view
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.native.diagnostics import (
+from waypost._apps.deploy.enforcement import protection_lines
+from waypost._apps.file.entries import calls_text
+from waypost._base.protocol.health_checks import CheckState
+from waypost._base.protocol.json_views import instance_view
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.diagnostics import (
     PastChanges,
     PastEvent,
     ServiceDetails,
     ServiceTraffic,
     TrafficFigures,
 )
-from waypost._protocol.native.wire import Inspect
-from waypost._protocol.overrides import InstanceOverride
-from waypost._protocol.reports.statuses import FAILURES, STATUSES
-from waypost._protocol.reports.traffic import sources_text
-from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare, after_pause
-from waypost._protocol.routing.rules import Split, shares_text, state_text
+from waypost._base.protocol.native.wire import Inspect
+from waypost._base.protocol.overrides import InstanceOverride
+from waypost._base.protocol.reports.statuses import FAILURES, STATUSES
+from waypost._base.protocol.reports.traffic import sources_text
+from waypost._base.protocol.routing.rollouts import RolloutStatus, VersionShare, after_pause
+from waypost._base.protocol.routing.rules import Split, shares_text, state_text
+from waypost._cli import exits, output
+from waypost._cli.client_commands import client_command
+from waypost._cli.history import HEADINGS, newest_first, rows_of
+from waypost._cli.output import styled
+from waypost._cli.overrides import override_text
+from waypost._client.lifecycle.settings import OTHER_PORTS_KEY
+from waypost._client.registry import core_of
+from waypost._client.service_details import details_of
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_drained, is_pickable
 

@@ -14,17 +14,17 @@ from typing import Any
 import click
 
 import waypost
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.native.commands import DrainHost
+from waypost._base.protocol.overrides import HostDrain, OverrideList
+from waypost._base.protocol.routing.fallbacks import drain_warning, fallback_of
+from waypost._base.protocol.routing.offers import Offers
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, in_namespace, namespace_notes
 from waypost._cli.options import duration
 from waypost._cli.overrides import UNDO_DRAIN, hosts_in_namespace, instance_command, undo_of_host
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
-from waypost._os.terminal import warn
-from waypost._protocol.native.commands import DrainHost
-from waypost._protocol.overrides import HostDrain, OverrideList
-from waypost._protocol.routing.fallbacks import drain_warning, fallback_of
-from waypost._protocol.routing.offers import Offers
 from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService, WaypostError
 from waypost.model import InstanceKey
 

@@ -5,9 +5,9 @@ from typing import Final
 
 import click
 
-from waypost._os.renewable import Renewable
+from waypost._base.os.renewable import Renewable
+from waypost._base.user_files import read_user_file
 from waypost._server.etcd_client.settings import EtcdSettings
-from waypost._user_files import read_user_file
 
 _FILE: Final = click.Path(exists=True, dir_okay=False)
 ETCD_OPTIONS: Final = (

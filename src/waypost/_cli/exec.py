@@ -1,4 +1,4 @@
-"""The ``waypost exec`` command. ``_deploy/operate/one_off_unit.py`` has an overview.
+"""The ``waypost exec`` command. ``_apps/deploy/operate/one_off_unit.py`` has an overview.
 
 This module is the user's side. It opens a channel to a machine, and enters a deployed program,
 which makes the machine start a systemd unit with that program's surroundings. It then sends the
@@ -18,16 +18,9 @@ lazy import tty
 
 import click
 
-from waypost._cli import exits
-from waypost._cli.machine_options import (
-    as_machine_option,
-    chosen_programs,
-    program_namespace_option,
-    targets_in,
-)
-from waypost._deploy.connection import Lost, in_background, write_all
-from waypost._deploy.operate import one_off_unit
-from waypost._deploy.operate.channel import (
+from waypost._apps.deploy.connection import Lost, in_background, write_all
+from waypost._apps.deploy.operate import one_off_unit
+from waypost._apps.deploy.operate.channel import (
     CHUNK_BYTES,
     Channel,
     Enter,
@@ -42,8 +35,15 @@ from waypost._deploy.operate.channel import (
     open_channel,
     serve_standard_streams,
 )
-from waypost._deploy.operate.inventory import DeployedProgram, Selection, not_found
-from waypost._os.terminal import warn
+from waypost._apps.deploy.operate.inventory import DeployedProgram, Selection, not_found
+from waypost._base.os.terminal import warn
+from waypost._cli import exits
+from waypost._cli.machine_options import (
+    as_machine_option,
+    chosen_programs,
+    program_namespace_option,
+    targets_in,
+)
 from waypost.errors import WaypostError
 
 _INPUTS_IN_FLIGHT: Final = 32

@@ -9,14 +9,10 @@ import msgspec
 lazy from rich.text import Text
 
 import waypost
-from waypost._application.entries import calls_text
-from waypost._cli import output
-from waypost._cli.client_commands import client_command
-from waypost._cli.options import parse_local_time
-from waypost._client.registry import core_of
-from waypost._net.host_port import join_host_port
-from waypost._os.terminal import warn
-from waypost._protocol.native.diagnostics import (
+from waypost._apps.file.entries import calls_text
+from waypost._base.net.host_port import join_host_port
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.native.diagnostics import (
     LIMIT_MAX,
     InstanceEvent,
     PastCallSettings,
@@ -25,8 +21,12 @@ from waypost._protocol.native.diagnostics import (
     PastEvent,
     PastSplit,
 )
-from waypost._protocol.native.wire import Inspect
-from waypost._protocol.routing.rules import shares_text, witnesses_of
+from waypost._base.protocol.native.wire import Inspect
+from waypost._base.protocol.routing.rules import shares_text, witnesses_of
+from waypost._cli import output
+from waypost._cli.client_commands import client_command
+from waypost._cli.options import parse_local_time
+from waypost._client.registry import core_of
 
 HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 

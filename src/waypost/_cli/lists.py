@@ -11,6 +11,16 @@ import msgspec
 lazy from rich.text import Text
 
 import waypost
+from waypost._base.net.host_port import join_host_port
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.native.diagnostics import (
+    ServiceHealth,
+    TrafficList,
+    TrafficSummary,
+)
+from waypost._base.protocol.native.programs import ProgramHealth
+from waypost._base.protocol.native.search import SearchResults
+from waypost._base.protocol.native.wire import Inspect, ServiceSummary
 from waypost._cli import output
 from waypost._cli.allow import list_identities
 from waypost._cli.client_commands import client_command, in_namespace, is_listed, namespace_notes
@@ -19,16 +29,6 @@ from waypost._cli.rollout import list_rollouts
 from waypost._cli.split import list_splits
 from waypost._cli.trust import list_rules
 from waypost._client.registry import core_of
-from waypost._net.host_port import join_host_port
-from waypost._os.terminal import warn
-from waypost._protocol.native.diagnostics import (
-    ServiceHealth,
-    TrafficList,
-    TrafficSummary,
-)
-from waypost._protocol.native.programs import ProgramHealth
-from waypost._protocol.native.search import SearchResults
-from waypost._protocol.native.wire import Inspect, ServiceSummary
 
 _PROGRAM_STYLES: Final = {
     "running": "green",

@@ -20,17 +20,9 @@ from typing import Final, NamedTuple
 import click
 import msgspec
 
-from waypost._cli import exits
-from waypost._cli.machine_options import (
-    as_machine_option,
-    chosen_programs,
-    program_namespace_option,
-    targets_in,
-)
-from waypost._cli.options import is_json_chosen, json_option, parse_local_time
-from waypost._deploy.connection import in_background
-from waypost._deploy.operate import log_reader
-from waypost._deploy.operate.channel import (
+from waypost._apps.deploy.connection import in_background
+from waypost._apps.deploy.operate import log_reader
+from waypost._apps.deploy.operate.channel import (
     Channel,
     Inventory,
     LogLine,
@@ -39,8 +31,16 @@ from waypost._deploy.operate.channel import (
     open_channel,
     serve_standard_streams,
 )
-from waypost._deploy.operate.inventory import not_found
-from waypost._os.terminal import visible, visible_json, warn
+from waypost._apps.deploy.operate.inventory import not_found
+from waypost._base.os.terminal import visible, visible_json, warn
+from waypost._cli import exits
+from waypost._cli.machine_options import (
+    as_machine_option,
+    chosen_programs,
+    program_namespace_option,
+    targets_in,
+)
+from waypost._cli.options import is_json_chosen, json_option, parse_local_time
 from waypost.errors import WaypostError
 
 _DEFAULT_LINES: Final = 100

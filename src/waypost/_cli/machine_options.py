@@ -4,10 +4,10 @@ import sys
 
 import click
 
-from waypost._application.environments import refuse_ambient
+from waypost._apps.deploy import connection
+from waypost._apps.deploy.operate.inventory import Selection, selection_of
+from waypost._apps.file.environments import refuse_ambient
 from waypost._client.settings.namespace import chosen_namespace
-from waypost._deploy import connection
-from waypost._deploy.operate.inventory import Selection, selection_of
 
 program_namespace_option = click.option(
     "--namespace",

@@ -17,14 +17,14 @@ from typing import Final
 import click
 lazy from click.shell_completion import CompletionItem
 
+from waypost._base.extensions import Command, absolute, extensions
+from waypost._base.os.terminal import sentence, warn
+from waypost._base.protocol.access.credentials import without_misplaced_secret
+from waypost._base.protocol.exact_version import exact_version
+from waypost._base.user_files import UnusableFile
 from waypost._cli import exits
 from waypost._cli.unknown_variables import warn_of_misspelled_variables
 from waypost._client.settings.extras import require_server, server_problem
-from waypost._extensions import Command, absolute, extensions
-from waypost._os.terminal import sentence, warn
-from waypost._protocol.access.credentials import without_misplaced_secret
-from waypost._protocol.exact_version import exact_version
-from waypost._user_files import UnusableFile
 from waypost.errors import WaypostError, did_you_mean, redacted
 lazy from waypost._cli.option_rules import enforce_rules
 lazy from waypost._cli.outlines import command_to_complete

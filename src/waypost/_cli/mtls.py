@@ -4,20 +4,20 @@ import click
 import msgspec
 
 import waypost
-from waypost._cli import exits, output
-from waypost._cli.client_commands import run
-from waypost._cli.options import json_option, namespace_option, server_option
-from waypost._client.admin import request_protection
-from waypost._client.registry import core_of
-from waypost._deploy.enforcement import (
+from waypost._apps.deploy.enforcement import (
     BACK_S,
     CONFIRM_S,
     confirmed,
     protection_lines,
     report_confirmation,
 )
-from waypost._os.terminal import warn
-from waypost._protocol.access.mutual_tls import ProtectionRequest
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.mutual_tls import ProtectionRequest
+from waypost._cli import exits, output
+from waypost._cli.client_commands import run
+from waypost._cli.options import json_option, namespace_option, server_option
+from waypost._client.admin import request_protection
+from waypost._client.registry import core_of
 
 
 @click.command()

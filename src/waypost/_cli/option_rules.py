@@ -5,7 +5,7 @@ terms, separated by spaces. A term is an option (``--etcd``), an argument's name
 (``NAME``), or either with a value (``--engine=etcd``). A term holds if the user has set it.
 ``tests/system/cli/test_option_rules.py`` fails for a new option until someone has reviewed it.
 
-The options of a program are also keys of a file, so ``_application/options.py`` has their rules.
+The options of a program are also keys of a file, so ``_apps/file/options.py`` has their rules.
 """
 
 from collections import Counter
@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 import click
 from click.core import ParameterSource
 
-from waypost._os.terminal import warn
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
 
 
 class Needs(NamedTuple):

@@ -8,17 +8,20 @@ from typing import Any, Final
 
 import click
 
-from waypost._application.value_types import parse_pair
-from waypost._protocol.durations import parse_duration
-from waypost._protocol.timestamps import parse_time
+from waypost._apps.file.value_types import parse_pair
+from waypost._base.protocol.durations import parse_duration
+from waypost._base.protocol.timestamps import parse_time
 from waypost.errors import Invalid, Unavailable, none_of
-lazy from waypost._client.settings.namespace import chosen_namespace
-lazy from waypost._net.operator_socket import (
+lazy from waypost._base.net.operator_socket import (
     HAS_OPERATOR_SOCKET,
     find_operator_connection_string,
     operator_connection_string,
 )
-lazy from waypost._protocol.access.connection_string import connection_text, parse_connection_string
+lazy from waypost._base.protocol.access.connection_string import (
+    connection_text,
+    parse_connection_string,
+)
+lazy from waypost._client.settings.namespace import chosen_namespace
 lazy from waypost._server.pki.cluster_secret import read_cluster_secret
 lazy from waypost._server.pki.node_keys import secret_path
 lazy from waypost._server.pki.operator_token import operator_token

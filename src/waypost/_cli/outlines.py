@@ -16,8 +16,8 @@ from typing import Any, Final
 import click
 from click.shell_completion import CompletionItem
 
+from waypost._base.os.cache_files import directory_default, open_cache_file, replace_cache_file
 from waypost._cli.default_group import DefaultGroup
-from waypost._os.cache_files import directory_default, open_cache_file, replace_cache_file
 
 _COMMAND_SETTINGS: Final = "name", "hidden", "context_settings", "add_help_option"
 _OPTION_SETTINGS: Final = "multiple", "hidden", "help", "count"

@@ -15,16 +15,16 @@ import msgspec
 lazy from rich.filesize import decimal
 lazy from rich.text import Text
 
+from waypost._base.net.host_port import join_host_port
+from waypost._base.os.terminal import visible, visible_json
+from waypost._base.protocol.durations import format_time_left
+from waypost._base.protocol.health_checks import CheckState, CheckStatus
+from waypost._base.protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
+from waypost._base.protocol.problems import NodeProblem
 from waypost._cli.options import is_json_chosen
-from waypost._net.host_port import join_host_port
-from waypost._os.terminal import visible, visible_json
-from waypost._protocol.durations import format_time_left
-from waypost._protocol.health_checks import CheckState, CheckStatus
-from waypost._protocol.json_views import SILENCE_TEXTS, InstanceView, instance_view
-from waypost._protocol.problems import NodeProblem
 from waypost.model import AS_OF_KEY, SITE_KEY, Health, InstanceKey, Record, Role
+lazy from waypost._base.protocol.native.diagnostics import FailingRoute, ServiceState
 lazy from waypost._cli.tables import note_lines, painted, table_lines
-lazy from waypost._protocol.native.diagnostics import FailingRoute, ServiceState
 
 _STYLES: Final[dict[Health | CheckStatus, str]] = {
     "starting": "cyan",

@@ -7,12 +7,12 @@ import click
 from msgspec.structs import replace
 
 import waypost
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.overrides import HostDrain, InstanceOverride
 from waypost._cli import output
 from waypost._cli.client_commands import client_command, in_namespace
 from waypost._cli.options import distinct_keys, pair
 from waypost._client.registry import core_of
-from waypost._os.terminal import warn
-from waypost._protocol.overrides import HostDrain, InstanceOverride
 from waypost.model._names import command_argument, namespace_of
 
 UNDO_DRAIN: Final = "drain --undo"

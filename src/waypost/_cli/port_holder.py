@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._lifecycle.sockets import PROC, command_of, listening_process
-from waypost._net.host_names import address_family
-from waypost._net.host_port import join_host_port
+from waypost._base.net.host_names import address_family
+from waypost._base.net.host_port import join_host_port
+from waypost._client.lifecycle.sockets import PROC, command_of, listening_process
 
 _COMMAND_CHARS_MAX: Final = 80
 """The maximum length of a process's command line in an error message. A longer one is cut."""

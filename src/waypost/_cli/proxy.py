@@ -8,6 +8,8 @@ lazy import asyncio
 
 import click
 
+from waypost._apps.proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
+from waypost._base.os.terminal import warn
 from waypost._cli.options import (
     address_option,
     is_json_chosen,
@@ -21,17 +23,15 @@ from waypost._client.settings.variables import (
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
 )
-from waypost._os.terminal import warn
-from waypost._proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
-lazy from waypost._calls import access_log
-lazy from waypost._calls.balancer import Balancer
-lazy from waypost._calls.router import close_shared_clients
+lazy from waypost._apps.proxy.server import Proxy
+lazy from waypost._base.os import signals
+lazy from waypost._base.os.systemd import notify_systemd
 lazy from waypost._cli.output import print_event
 lazy from waypost._cli.stderr_log import log_events, log_warnings
+lazy from waypost._client.calls import access_log
+lazy from waypost._client.calls.balancer import Balancer
+lazy from waypost._client.calls.router import close_shared_clients
 lazy from waypost._client.settings.options import connect_options
-lazy from waypost._os import signals
-lazy from waypost._os.systemd import notify_systemd
-lazy from waypost._proxy.server import Proxy
 
 
 @click.command()

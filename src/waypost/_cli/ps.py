@@ -7,18 +7,18 @@ import msgspec
 lazy from rich.text import Text
 
 import waypost
-from waypost._cli import output
-from waypost._cli.client_commands import client_command
-from waypost._client.registry import core_of
-from waypost._os.terminal import warn
-from waypost._protocol.native.applications import environment_of
-from waypost._protocol.native.placements import (
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.native.applications import environment_of
+from waypost._base.protocol.native.placements import (
     ApplicationHealth,
     ApplicationList,
     PlacementHealth,
     PlacementState,
 )
-from waypost._protocol.native.wire import Inspect
+from waypost._base.protocol.native.wire import Inspect
+from waypost._cli import output
+from waypost._cli.client_commands import client_command
+from waypost._client.registry import core_of
 from waypost.errors import Invalid
 
 _HEADINGS: Final = ("MACHINE", "PROGRAM", "SHOULD RUN", "RUNS", "STATE", "AGE", "FOLDER", "BUILD")

@@ -8,14 +8,14 @@ import click
 from msgspec.structs import replace
 
 import waypost
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.routing.readiness import ReadyRequest, ReadyState, ReadyStatus
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command
 from waypost._cli.options import duration
 from waypost._client.readiness import follow_readiness
 from waypost._client.registry import core_of
 from waypost._client.settings.variables import VERSION_VARIABLE
-from waypost._os.terminal import warn
-from waypost._protocol.routing.readiness import ReadyRequest, ReadyState, ReadyStatus
 from waypost.model._names import command_argument
 
 _EXIT_CODES: Final[dict[ReadyState, int]] = {

@@ -6,17 +6,17 @@ from typing import Any
 import click
 
 import waypost
-from waypost._balance.pool import ServicePool
-from waypost._balance.refusal import why_none
+from waypost._base.os.rng import random
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.calls.call_settings import DEFAULT_POLICY
+from waypost._base.protocol.json_views import instance_view
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._cli import output
 from waypost._cli.client_commands import client_command
 from waypost._cli.options import Word, distinct_keys, pair
+from waypost._client.balance.pool import ServicePool
+from waypost._client.balance.refusal import why_none
 from waypost._client.registry import core_of
-from waypost._os.rng import random
-from waypost._os.terminal import warn
-from waypost._protocol.calls.call_settings import DEFAULT_POLICY
-from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance, Unauthenticated, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, Record, is_resolvable
 

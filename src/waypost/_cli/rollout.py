@@ -15,23 +15,23 @@ lazy from rich.table import Table
 lazy from rich.text import Text
 
 import waypost
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.durations import format_duration
+from waypost._base.protocol.reports.traffic import sources_text
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollouts import (
+    RolloutStatus,
+    VersionFigures,
+    after_pause,
+    after_rejection,
+)
+from waypost._base.protocol.routing.rules import state_text
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, in_namespace
 from waypost._cli.default_group import DefaultGroup
 from waypost._cli.options import duration, is_json_chosen, with_options
 from waypost._cli.output import styled
 from waypost._client.rollouts import follow
-from waypost._os.terminal import warn
-from waypost._protocol.durations import format_duration
-from waypost._protocol.reports.traffic import sources_text
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rollouts import (
-    RolloutStatus,
-    VersionFigures,
-    after_pause,
-    after_rejection,
-)
-from waypost._protocol.routing.rules import state_text
 from waypost.errors import Denied, Invalid, Overloaded
 from waypost.model._names import command_argument
 

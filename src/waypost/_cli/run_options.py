@@ -6,8 +6,8 @@ from typing import Any, Final
 import click
 lazy from click.shell_completion import CompletionItem
 
-from waypost._application import value_types
-from waypost._application.options import (
+from waypost._apps.file import value_types
+from waypost._apps.file.options import (
     GROUPS,
     OPTIONS,
     Option,

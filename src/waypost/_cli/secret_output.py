@@ -12,9 +12,9 @@ from typing import Any, Final, TextIO
 import click
 import msgspec
 
+from waypost._base.os.terminal import warn
 from waypost._cli.options import is_json_chosen
 from waypost._cli.output import echo
-from waypost._os.terminal import warn
 lazy from waypost._server.pki.private_files import replace_private
 
 _SHARED: Final = stat.S_IRWXG | stat.S_IRWXO

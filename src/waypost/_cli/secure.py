@@ -4,13 +4,13 @@ from typing import Literal
 
 import click
 
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._cli import exits, output
 from waypost._cli.allow import MODES
 from waypost._cli.client_commands import run
 from waypost._cli.options import anyway_option, is_given, json_option, server_option
 from waypost._cli.output import echo
 from waypost._client.admin import request_access
-from waypost._protocol.native.admin_wire import AccessRequest
 
 
 @click.command()

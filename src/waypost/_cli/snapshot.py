@@ -8,18 +8,18 @@ from pathlib import Path
 
 import click
 
+from waypost._base.os.files import sync_file, sync_to_disk
+from waypost._base.os.terminal import sentence, warn
 from waypost._cli import exits, output
 from waypost._cli.client_commands import report_failure
 from waypost._cli.options import json_option, server_option
 from waypost._cli.output import echo
 from waypost._client.admin import read_backup
-from waypost._os.files import sync_file, sync_to_disk
-from waypost._os.terminal import sentence, warn
 from waypost.errors import CorruptData, WaypostError
-lazy from waypost._deploy.planning.record import restored_records
-lazy from waypost._deploy.state import stored_copies
-lazy from waypost._protocol.native.applications import ApplicationRecord
-lazy from waypost._protocol.native.wire import Consistency
+lazy from waypost._apps.deploy.planning.record import restored_records
+lazy from waypost._apps.deploy.state import stored_copies
+lazy from waypost._base.protocol.native.applications import ApplicationRecord
+lazy from waypost._base.protocol.native.wire import Consistency
 lazy from waypost._server.cluster.inspection import (
     Contents,
     DirectoryContents,

@@ -10,19 +10,19 @@ import click
 import msgspec
 
 import waypost
-from waypost._cli import output
-from waypost._cli.client_commands import client_command, in_namespace
-from waypost._cli.output import echo
-from waypost._client.registry import core_of
-from waypost._os.terminal import warn
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.routing.offers import Offers
-from waypost._protocol.routing.rules import (
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.routing.offers import Offers
+from waypost._base.protocol.routing.rules import (
     RoutingRule,
     Split,
     shares_text,
     split_of,
 )
+from waypost._cli import output
+from waypost._cli.client_commands import client_command, in_namespace
+from waypost._cli.output import echo
+from waypost._client.registry import core_of
 from waypost.errors import did_you_mean
 from waypost.model import Record, is_pickable
 from waypost.model._names import command_argument

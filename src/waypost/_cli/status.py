@@ -9,14 +9,20 @@ import click
 import msgspec
 
 import waypost
+from waypost._base.os.client_thread import client_loop_of
+from waypost._base.os.terminal import visible
+from waypost._base.protocol.native.diagnostics import FailingRoute
+from waypost._base.protocol.native.wire import (
+    STATUS,
+    Inspect,
+    NodeStatus,
+    SiteStatus,
+    decode_status,
+)
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, shown_server
 from waypost._cli.output import echo
 from waypost._client.registry import core_of
-from waypost._os.client_thread import client_loop_of
-from waypost._os.terminal import visible
-from waypost._protocol.native.diagnostics import FailingRoute
-from waypost._protocol.native.wire import STATUS, Inspect, NodeStatus, SiteStatus, decode_status
 from waypost.errors import WaypostError
 from waypost.model._names import command_argument
 

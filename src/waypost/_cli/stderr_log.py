@@ -15,11 +15,11 @@ from contextlib import suppress
 from traceback import walk_tb
 from typing import Final
 
+from waypost._base.os.log_limit import LogLimit
+from waypost._base.os.terminal import is_writable, visible
 from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
-from waypost._os.log_limit import LogLimit
-from waypost._os.terminal import is_writable, visible
 from waypost.errors import redacted
-lazy from waypost._calls import access_log
+lazy from waypost._client.calls import access_log
 
 _STDERR: Final = 2
 _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"

@@ -16,7 +16,7 @@ from rich.console import Console
 from rich.style import StyleType
 from rich.text import Span, Text
 
-from waypost._os.terminal import visible
+from waypost._base.os.terminal import visible
 
 _WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
 """The columns that are never wrapped, because users copy their values into other commands."""

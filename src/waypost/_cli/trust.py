@@ -3,17 +3,17 @@
 import click
 import msgspec
 
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.claims import NAME
+from waypost._base.protocol.access.identities import Grants, grants_text
+from waypost._base.protocol.access.trust_rules import LIFETIME_MS, TrustRule
+from waypost._base.protocol.native.admin_wire import AccessRequest, Ended
 from waypost._cli import exits, output
 from waypost._cli.allow import connection_string_for, grant_options, require_namespace_option
 from waypost._cli.client_commands import run
 from waypost._cli.options import anyway_option, duration, json_option, pair, server_option
 from waypost._cli.output import echo
 from waypost._client.admin import request_access
-from waypost._os.terminal import warn
-from waypost._protocol.access.claims import NAME
-from waypost._protocol.access.identities import Grants, grants_text
-from waypost._protocol.access.trust_rules import LIFETIME_MS, TrustRule
-from waypost._protocol.native.admin_wire import AccessRequest, Ended
 
 
 @click.group()

@@ -23,14 +23,14 @@ from typing import Final, cast
 
 import click
 
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.terminal import sentence
+from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._cli import exits, output
 from waypost._cli.options import server_option
 from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
 from waypost._client.admin import read_certificate, read_status
-from waypost._net.ip import is_loopback
-from waypost._os.terminal import sentence
-from waypost._protocol.access.connection_string import parse_connection_string
 from waypost.errors import Unavailable, WaypostError
 
 KEY_HEADER: Final = "X-Waypost-Key"

@@ -5,8 +5,8 @@ from collections.abc import Collection
 from typing import Final
 lazy from difflib import get_close_matches
 
+from waypost._base.os.terminal import warn
 from waypost._client.settings.variables import VARIABLES
-from waypost._os.terminal import warn
 from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_"

@@ -6,13 +6,13 @@ import click
 import msgspec
 
 import waypost
+from waypost._base.protocol.access.connection_string import is_static, parse_connection_string
+from waypost._base.protocol.access.identities import OPERATOR, Whoami, grants_text
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.native.wire import Inspect
 from waypost._cli import exits, output
 from waypost._cli.client_commands import NAMESPACE_SOURCES, client_command, shown_server
 from waypost._client.registry import core_of
-from waypost._protocol.access.connection_string import is_static, parse_connection_string
-from waypost._protocol.access.identities import OPERATOR, Whoami, grants_text
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.native.wire import Inspect
 from waypost.errors import Unavailable
 
 _NEVER_EXPIRES: Final = -1

@@ -12,6 +12,13 @@ subpackages, each of which imports only those after it:
 ``Registry.resolve`` is a single request, and ``lookup`` chooses between its response and the cache.
 The requests in ``admin`` need no client, and open a connection each.
 
+Four more subpackages serve the adapters, the hooks and the proxy:
+
+- ``calls`` makes calls by service name, for any client library.
+- ``balance`` chooses the instance for each call. It is pure, and ``consumer`` uses it too.
+- ``lifecycle`` registers and drains a server's instance.
+- ``probes`` runs one probe of a health check, also for nodes and agents.
+
 *Static* instances come from the client's configuration instead of the registry, through a
 ``static:`` address or ``$WAYPOST_OVERRIDE``. A client with such an address never connects.
 """

@@ -10,26 +10,34 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
-from waypost._client.link.failover import unreachable
-from waypost._client.link.remembered_members import known_addresses
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.identities import Whoami
-from waypost._protocol.access.mutual_tls import Protection, ProtectionRequest, decode_protection
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.application_requests import (
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.identities import Whoami
+from waypost._base.protocol.access.mutual_tls import (
+    Protection,
+    ProtectionRequest,
+    decode_protection,
+)
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.application_requests import (
     decode_application_state,
     validate_put_application,
 )
-from waypost._protocol.native.applications import ApplicationRecord, ApplicationState, Departure
-from waypost._protocol.native.commands import PutApplication
-from waypost._protocol.native.configuration import (
+from waypost._base.protocol.native.applications import (
+    ApplicationRecord,
+    ApplicationState,
+    Departure,
+)
+from waypost._base.protocol.native.commands import PutApplication
+from waypost._base.protocol.native.configuration import (
     ConfigurationRequest,
     ConfigurationResult,
     decode_configuration_result,
 )
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
+from waypost._client.link.failover import unreachable
+from waypost._client.link.remembered_members import known_addresses
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
 CONNECT_S: Final = 3.0

@@ -15,8 +15,11 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, Protocol, Self
 
-from waypost._balance.affinity import AffinityKey
-from waypost._balance.policy import PolicyFunction
+from waypost._base.os.client_thread import ForkSafeClient, OnClientLoop, client_loop_of
+from waypost._base.os.crashes import crash_of
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._client.balance.affinity import AffinityKey
+from waypost._client.balance.policy import PolicyFunction
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.consumer.watch import ChangeQueue
 from waypost._client.core import ClientCore
@@ -24,9 +27,6 @@ from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
-from waypost._os.client_thread import ForkSafeClient, OnClientLoop, client_loop_of
-from waypost._os.crashes import crash_of
-from waypost._protocol.calls.call_settings import PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent
 

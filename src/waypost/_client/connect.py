@@ -6,6 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary, WeakSet
 
+from waypost._base.os.client_thread import ForkSafeClient
+from waypost._base.os.concealed import conceal
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.core import open_core
 from waypost._client.registry import Registry
@@ -16,8 +18,6 @@ from waypost._client.settings.options import (
     ConnectOptions,
     connect_options,
 )
-from waypost._os.client_thread import ForkSafeClient
-from waypost._os.concealed import conceal
 
 # The clients without an explicit address, which the fixture ``waypost_registry`` looks for.
 default_blocking_clients: Final = WeakSet[ForkSafeClient[Registry]]()

@@ -9,6 +9,19 @@ import asyncio
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.os.client_thread import ClientLoop, on_client_loop, open_client
+from waypost._base.os.loop_watchdog import LoopWatchdog
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.commands import DrainHost, Refused, ServiceCommand
+from waypost._base.protocol.native.programs import ProgramHealth, ProgramList
+from waypost._base.protocol.reports.attempts import AttemptReport, ReportReceipt, decode_receipt
+from waypost._base.protocol.routing.readiness import ReadyRequest, ReadyStatus, decode_ready_status
+from waypost._base.protocol.routing.rollouts import (
+    RolloutRequest,
+    RolloutStatus,
+    decode_rollout_status,
+)
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
@@ -17,15 +30,6 @@ from waypost._client.provider.desired_state import error_of
 from waypost._client.provider.registration import Registration, drain_to_stop
 from waypost._client.provider.session import ClientSession
 from waypost._client.settings.options import ConnectOptions
-from waypost._os.client_thread import ClientLoop, on_client_loop, open_client
-from waypost._os.loop_watchdog import LoopWatchdog
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import DrainHost, Refused, ServiceCommand
-from waypost._protocol.native.programs import ProgramHealth, ProgramList
-from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt, decode_receipt
-from waypost._protocol.routing.readiness import ReadyRequest, ReadyStatus, decode_ready_status
-from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus, decode_rollout_status
 from waypost.errors import TimedOut, WaypostError
 
 log = SafeLogger("waypost.client")

@@ -20,6 +20,10 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.routing.queries import select
+from waypost._base.protocol.routing.unconfirmed import is_awaited
 from waypost._client.consumer.cached_service import (
     STALE_MS,
     CachedService,
@@ -30,10 +34,6 @@ from waypost._client.consumer.cached_service import (
 from waypost._client.core import ClientCore
 from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._client.link.connection import NodeConnection
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native import wire
-from waypost._protocol.routing.queries import select
-from waypost._protocol.routing.unconfirmed import is_awaited
 from waypost.errors import Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
 

@@ -7,13 +7,13 @@ import secrets
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from waypost._base.protocol.access.addresses import ADDRESSES_MAX
+from waypost._base.protocol.access.connection_string import connection_text, parse_connection_string
+from waypost._base.protocol.access.credentials import SECRET_BYTES
+from waypost._base.protocol.access.identities import sha256_of, token_of
+from waypost._base.protocol.native.admin_wire import AccessRequest, AccessState
 from waypost._client.admin import read_whoami, request_access
 from waypost._client.link.node_search import parse_node_addresses
-from waypost._protocol.access.addresses import ADDRESSES_MAX
-from waypost._protocol.access.connection_string import connection_text, parse_connection_string
-from waypost._protocol.access.credentials import SECRET_BYTES
-from waypost._protocol.access.identities import sha256_of, token_of
-from waypost._protocol.native.admin_wire import AccessRequest, AccessState
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
 

@@ -5,10 +5,10 @@ from collections.abc import AsyncGenerator
 from itertools import count
 from typing import Final
 
+from waypost._base.net.backoff import Backoff
+from waypost._base.protocol.routing.readiness import REASONS, ReadyRequest, ReadyStatus
 from waypost._client.core import ClientCore
 from waypost._client.rollouts import POLL_S
-from waypost._net.backoff import Backoff
-from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyStatus
 from waypost.errors import WaypostError
 
 _POLL: Final = Backoff(base_ms=50, cap_ms=round(POLL_S * 1000))

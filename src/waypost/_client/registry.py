@@ -12,8 +12,37 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from waypost._balance.load_weights import REPORT_S
-from waypost._balance.policy import PolicyFunction
+from waypost._base.os.client_thread import (
+    client_loop_of,
+    on_client_loop,
+)
+from waypost._base.os.crashes import crash_of
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import (
+    Deregister,
+    OperatorValues,
+    Override,
+    OverrideField,
+    SetRouting,
+)
+from waypost._base.protocol.native.wire import ServiceSummary
+from waypost._base.protocol.overrides import OverrideList
+from waypost._base.protocol.routing.rollout_plan import (
+    RolloutFailureAction,
+    RolloutPlan,
+    validate_plan,
+)
+from waypost._base.protocol.routing.rollouts import (
+    RolloutList,
+    RolloutRequest,
+    RolloutStatus,
+    omitted_fields,
+)
+from waypost._base.protocol.routing.rules import RoutingRule, SplitList, validate_rule
+from waypost._client.balance.load_weights import REPORT_S
+from waypost._client.balance.policy import PolicyFunction
 from waypost._client.consumer.service import LiveService
 from waypost._client.consumer.service_handle import Service
 from waypost._client.consumer.watch import Watch
@@ -39,31 +68,6 @@ from waypost._client.settings.arguments import (
     validate_types,
 )
 from waypost._client.settings.variables import VERSION_VARIABLE
-from waypost._os.client_thread import (
-    client_loop_of,
-    on_client_loop,
-)
-from waypost._os.crashes import crash_of
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.calls.call_settings import PolicyName
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import (
-    Deregister,
-    OperatorValues,
-    Override,
-    OverrideField,
-    SetRouting,
-)
-from waypost._protocol.native.wire import ServiceSummary
-from waypost._protocol.overrides import OverrideList
-from waypost._protocol.routing.rollout_plan import RolloutFailureAction, RolloutPlan, validate_plan
-from waypost._protocol.routing.rollouts import (
-    RolloutList,
-    RolloutRequest,
-    RolloutStatus,
-    omitted_fields,
-)
-from waypost._protocol.routing.rules import RoutingRule, SplitList, validate_rule
 from waypost.errors import Invalid, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,

@@ -5,9 +5,9 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Final
 
+from waypost._base.os.client_thread import CLOSED
+from waypost._base.protocol.routing.rollouts import RolloutStatus
 from waypost._client.settings.namespace import verbatim
-from waypost._os.client_thread import CLOSED
-from waypost._protocol.routing.rollouts import RolloutStatus
 from waypost.errors import UnknownRollout, WaypostError
 from waypost.model._names import command_argument
 

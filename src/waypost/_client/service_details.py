@@ -5,10 +5,10 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.native.commands import Deregister
+from waypost._base.protocol.native.diagnostics import ServiceDetails
+from waypost._base.protocol.native.wire import Inspect
 from waypost._client.registry import Registry, core_of
-from waypost._protocol.native.commands import Deregister
-from waypost._protocol.native.diagnostics import ServiceDetails
-from waypost._protocol.native.wire import Inspect
 from waypost.errors import UnknownInstance, UnknownService
 
 _NO_INCARNATION: Final = 2**53 - 1

@@ -1,6 +1,6 @@
 """Compatibility with other registries, for teams that migrate. The core never imports it.
 
-Each folder is an extension (see ``waypost._extensions``), which may import the core freely.
+Each folder is an extension (see ``waypost._base.extensions``), which may import the core freely.
 ``agent`` also imports ``consul`` and ``xds``, and ``sync`` imports ``eureka`` and ``nacos``.
 Several of them share the modules ``facts`` and ``listings``.
 

@@ -15,6 +15,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.overrides import weight_in
+from waypost._base.protocol.schemes import SCHEMES, declares_tls, scheme_of
 from waypost._compat.listings import (
     ADDED_KEY,
     PORT_PREFIX,
@@ -25,9 +28,6 @@ from waypost._compat.listings import (
     weights_to_restore,
     without_additions,
 )
-from waypost._net.host_port import join_host_port
-from waypost._protocol.overrides import weight_in
-from waypost._protocol.schemes import SCHEMES, declares_tls, scheme_of
 from waypost.model import Instance
 from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX
 

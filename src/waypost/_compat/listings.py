@@ -18,7 +18,7 @@ the second applies to an instance with a warning. Other APIs record only one.
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from waypost._protocol.overrides import weight_in
+from waypost._base.protocol.overrides import weight_in
 from waypost.model._limits import PORTS_MAX
 
 ADDED_KEY: Final = "waypost-added"

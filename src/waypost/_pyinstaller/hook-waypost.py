@@ -5,7 +5,9 @@ from typing import Any
 from waypost._pyinstaller import PACKAGE, modules_for
 
 excludedimports = ["anyio"]  # Waypost uses it only below httpx, which imports it too.
-datas = [(str(file), "waypost/_protocol") for file in PACKAGE.glob("_protocol/commit.txt")]
+datas = [
+    (str(file), "waypost/_base/protocol") for file in PACKAGE.glob("_base/protocol/commit.txt")
+]
 
 
 def hook(api: Any) -> None:

@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._net.event_loop import new_standard_loop
-from waypost._net.host_port import join_host_port, split_host_port
-from waypost._net.ip import is_loopback
-from waypost._net.operator_socket import HAS_OPERATOR_SOCKET
-from waypost._protocol.problems import NodeProblem
+from waypost._base.net.event_loop import new_standard_loop
+from waypost._base.net.host_port import join_host_port, split_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.net.operator_socket import HAS_OPERATOR_SOCKET
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.api.http_server.hosts import (
     addresses_of_this_machine,
     main_address_of_this_machine,

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._net.ip import is_loopback
+from waypost._base.net.ip import is_loopback
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.cluster.node_config import NodeConfig
@@ -33,7 +33,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     http_port: int | None = HTTP_PORT
     dns_port: int | None = None
     apis: tuple[str, ...] = ()
-    """The extensions whose APIs to serve, from ``waypost._extensions.apis``."""
+    """The extensions whose APIs to serve, from ``waypost._base.extensions.apis``."""
     api_options: Mapping[str, Any] = {}
     """The values of the extensions' own options, by the names of their parameters."""
     without: Collection[str] = ()

@@ -13,11 +13,11 @@ from typing import Final
 
 import msgspec
 
-from waypost import _extensions
-from waypost._net.host_port import join_host_port, split_host_port
-from waypost._protocol.access.credentials import AuthMode
-from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
-from waypost._protocol.problems import NodeProblem
+from waypost._base import extensions
+from waypost._base.net.host_port import join_host_port, split_host_port
+from waypost._base.protocol.access.credentials import AuthMode
+from waypost._base.protocol.native.agent_wire import AgentQuery, AgentReply
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.api.native.server import NativeServer
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost._server.features.agents.sessions import ForwardingAgent
@@ -278,7 +278,7 @@ def client_listeners(context: ListenerContext) -> list[Listener]:
     others = (
         listener
         for name, listener in context.extensions.items()
-        if not _extensions.apis()[name].path
+        if not extensions.apis()[name].path
     )
     return [*listeners, *others]
 
@@ -286,7 +286,7 @@ def client_listeners(context: ListenerContext) -> list[Listener]:
 def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
     """Return the HTTP listener, and the listeners of the extensions that share its port."""
     sharing = (
-        listener for name, listener in context.extensions.items() if _extensions.apis()[name].path
+        listener for name, listener in context.extensions.items() if extensions.apis()[name].path
     )
     return [HttpListener(context, port), *sharing]
 
@@ -313,7 +313,7 @@ def load_apis(config: ServerConfig) -> dict[str, ExtensionListener]:
 
 
 def _load_listener(name: str, config: ServerConfig) -> ExtensionListener:
-    kind: type[ExtensionListener] = _extensions.load(name, _extensions.apis()[name].listener)
+    kind: type[ExtensionListener] = extensions.load(name, extensions.apis()[name].listener)
     return kind(config)
 
 
@@ -322,7 +322,7 @@ def _serves_dns(config: ServerConfig) -> bool:
 
 
 def _disabled_message(name: str, config: ServerConfig) -> str:
-    if (extension := _extensions.apis().get(name)) is None:
+    if (extension := extensions.apis().get(name)) is None:
         return "This node's build of Waypost lacks the requested API. Install the complete package."
     switch = ",".join((*config.apis, name))
     return f"The {extension.title} API is disabled. Start the nodes with '--with {switch}'."
@@ -333,7 +333,7 @@ def _mounted_apis(context: ListenerContext) -> dict[str, AnyApi]:
     config = context.config
     reads = context.registry.unfiltered
     apis: dict[str, AnyApi] = {}
-    for name, extension in _extensions.apis().items():
+    for name, extension in extensions.apis().items():
         if extension.path and name in context.extensions:
             apis[extension.path] = context.extensions[name].http_api()
         elif extension.path:

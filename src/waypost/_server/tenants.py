@@ -33,7 +33,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.access.trust_rules import rule_name_of
 
 _NO_TOKEN: Final = "*"
 """The suffix of the accounts without a token, which is not a valid name for a trust rule."""

@@ -5,8 +5,8 @@ The node runs its callbacks, and lists its problems, in the order of the ``attac
 
 from collections.abc import Callable
 
-from waypost._probes.probe import Probes
-from waypost._protocol.native.diagnostics import BackupSchedule
+from waypost._base.protocol.native.diagnostics import BackupSchedule
+from waypost._client.probes.probe import Probes
 from waypost._server.config import ServerConfig
 from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
@@ -46,7 +46,7 @@ from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.dialer import Dialer
-lazy from waypost._probes.script_probe import Scripts
+lazy from waypost._client.probes.script_probe import Scripts
 
 
 def build_features(

@@ -1,7 +1,8 @@
 """Integrations with HTTP clients, web servers and other libraries, one module or package each.
 
-A client library has an adapter for ``_calls``, and a server has a hook for ``_lifecycle``. A
-program either uses those in its code, or gets them from a *patch*, which changes the library:
+A client library has an adapter for ``_client.calls``, and a server has a hook for
+``_client.lifecycle``. A program either uses those in its code, or gets them from a *patch*, which
+changes the library:
 
 1. ``waypost run`` or ``waypost.instrument`` calls ``_instrument``, and ``_patches`` then installs
    each patch when the program imports its library.

@@ -4,8 +4,8 @@ The patches follow these rules:
 
 - A patch replaces a method of a class, so it also reaches existing clients and subclasses. The
   method is one that runs again for each redirect.
-- A request goes to a proxy that the program has chosen (``_calls.chosen_proxy``), and a redirect
-  leads to a service only from a service (``_calls.redirects``).
+- A request goes to a proxy that the program has chosen (``_client.calls.chosen_proxy``), and a
+  redirect leads to a service only from a service (``_client.calls.redirects``).
 - The replacement is a plain function. That is faster than a wrapper from the wrapt package, and a
   tracing library does not mistake it for its own wrapper when the tracing is uninstalled.
 - A patch imports the adapter on the first call to a service. It stores the connection pools in the
@@ -21,8 +21,8 @@ from functools import cache, lru_cache
 from typing import Any, Final
 
 from waypost.integrations._patches import UnsupportedVersionError
-lazy from waypost._calls.balancer import Balancer
-lazy from waypost._calls.router import candidates_of
+lazy from waypost._client.calls.balancer import Balancer
+lazy from waypost._client.calls.router import candidates_of
 
 POOLS: Final = "waypost_pools"
 _is_on = True

@@ -7,7 +7,7 @@ calls keep working without the feature.
 
 from typing import Any, Final
 
-from waypost._os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import SafeLogger
 
 log = SafeLogger("waypost.integrations")
 _warned: Final[dict[tuple[str, str], object]] = {}

@@ -3,6 +3,9 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, TypedDict
 
+from waypost._base.os.concealed import conceal
+from waypost._base.protocol.routing.readiness import REASONS, is_readiness_url
+from waypost._client.lifecycle.settings import given, hook_key
 from waypost._client.provider.check import Check, validate_checks
 from waypost._client.settings.arguments import (
     validate_choice,
@@ -10,9 +13,6 @@ from waypost._client.settings.arguments import (
     validate_tags,
     validate_types,
 )
-from waypost._lifecycle.settings import given, hook_key
-from waypost._os.concealed import conceal
-from waypost._protocol.routing.readiness import REASONS, is_readiness_url
 from waypost.errors import Invalid, did_you_mean
 from waypost.integrations._patches import automatic
 from waypost.model import HEALTHS, Health, validate_service

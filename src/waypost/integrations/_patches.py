@@ -13,9 +13,9 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Final
 
+from waypost._base.installation import RestartNeededError
 from waypost._client.settings.variables import NO_PATCH_VARIABLE
-from waypost._installation import RestartNeededError
-lazy from waypost._os.safe_logging import SafeLogger
+lazy from waypost._base.os.safe_logging import SafeLogger
 
 CLIENT_PATCHES: Final[dict[str, str]] = {
     "aiohttp": "aiohttp._client_patch",

@@ -10,9 +10,9 @@ import sys
 import types
 from typing import Any, Unpack, cast
 
-from waypost._lifecycle.hook import hooks_in
-from waypost._lifecycle.lifespan import follow_lifespan
-from waypost._lifecycle.middleware import AppWrapper, MeasuredAsgi, is_callable_with
+from waypost._client.lifecycle.hook import hooks_in
+from waypost._client.lifecycle.lifespan import follow_lifespan
+from waypost._client.lifecycle.middleware import AppWrapper, MeasuredAsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
 from waypost.integrations._servers.declared import AppHook, declare
 lazy from waypost.integrations._servers.sanic import add_listeners, methods_for

@@ -6,9 +6,9 @@ from typing import Final
 
 from opentelemetry import metrics, trace
 
-from waypost._calls.report import CallReport, observers
-from waypost._installation import __version__
-from waypost._net.host_port import split_host_port
+from waypost._base.installation import __version__
+from waypost._base.net.host_port import split_host_port
+from waypost._client.calls.report import CallReport, observers
 
 __all__ = ["instrument"]
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Unpack, cast
 
-from waypost._lifecycle.hook import hooks_in
-from waypost._lifecycle.middleware import MeasuredWsgi, is_callable_with
+from waypost._client.lifecycle.hook import hooks_in
+from waypost._client.lifecycle.middleware import MeasuredWsgi, is_callable_with
 from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
 from waypost.integrations._servers.declared import AppHook, declare
 

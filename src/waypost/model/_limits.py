@@ -1,7 +1,7 @@
 """The limits on the size of every request and of every field in it.
 
-``model`` and ``_protocol/health_checks`` enforce the limits of instances and checks, and
-``_protocol/field_limits`` enforces the rest. ``design/protocol.md`` has a table of them.
+``model`` and ``_base/protocol/health_checks`` enforce the limits of instances and checks, and
+``_base/protocol/field_limits`` enforces the rest. ``design/protocol.md`` has a table of them.
 
 The limits are checked before a write is proposed, and never when a log or snapshot is loaded. Data
 that was stored under a higher limit therefore stays readable. The catalog also applies

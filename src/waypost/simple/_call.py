@@ -8,18 +8,18 @@ from typing import Any, Final, NamedTuple, TypedDict, cast
 
 lazy import httpx2
 
-from waypost._balance.affinity import AffinityKey
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._balance.retries import NO_OTHER_INSTANCE
-from waypost._calls.call import SyncCall, timeout_of_call
-from waypost._calls.mutual_tls import MutualTls, context_for
-from waypost._calls.next_attempt import Step
-from waypost._calls.redirects import refusal_of_redirect
-from waypost._calls.request import HeaderItems
-from waypost._calls.router import CallRouter, shared_route
+from waypost._base.protocol.calls.call_target import TARGET_HEADER, target_of
+from waypost._client.balance.affinity import AffinityKey
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.balance.retries import NO_OTHER_INSTANCE
+from waypost._client.calls.call import SyncCall, timeout_of_call
+from waypost._client.calls.mutual_tls import MutualTls, context_for
+from waypost._client.calls.next_attempt import Step
+from waypost._client.calls.redirects import refusal_of_redirect
+from waypost._client.calls.request import HeaderItems
+from waypost._client.calls.router import CallRouter, shared_route
 from waypost._client.consumer.service import LiveService
-from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost.errors import NoInstance
 from waypost.integrations.httpx._call import classify_httpx_error, timeouts_of_attempt
 from waypost.integrations.httpx._connections import resolving_first, with_spares

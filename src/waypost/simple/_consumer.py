@@ -12,16 +12,16 @@ from typing import Final, Self, Unpack
 
 lazy import httpx2
 
-from waypost._balance.affinity import AffinityKey
-from waypost._balance.policy import PolicyFunction
-from waypost._balance.policy_names import validate_policy
-from waypost._calls.balancer import Balancer, router_of
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.calls.destinations import full_host_of
+from waypost._client.balance.affinity import AffinityKey
+from waypost._client.balance.policy import PolicyFunction
+from waypost._client.balance.policy_names import validate_policy
 from waypost._client.blocking import live_service_of
+from waypost._client.calls.balancer import Balancer, router_of
 from waypost._client.consumer.service import LiveService
 from waypost._client.settings.namespace import verbatim
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.calls.call_settings import PolicyName
-from waypost._protocol.calls.destinations import full_host_of
 from waypost.errors import Invalid, WaypostError
 from waypost.model import validate_service
 from waypost.simple._call import Choice, HttpClients, ProviderCall, RequestOptions

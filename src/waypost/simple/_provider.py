@@ -3,8 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
+from waypost._base.os.safe_logging import SafeLogger
 from waypost._client.provider.check import Check
-from waypost._os.safe_logging import SafeLogger
 from waypost.model import validate_service
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import split_url

@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Self
 
-from waypost._balance.affinity import AffinityKey
-from waypost._balance.policy import PolicyFunction
+from waypost._base.os.concealed import conceal
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._client.balance.affinity import AffinityKey
+from waypost._client.balance.policy import PolicyFunction
 from waypost._client.blocking import BlockingRegistration, BlockingService, current_core
 from waypost._client.connect import connect
 from waypost._client.provider.check import Check
 from waypost._client.settings.extras import require_server
 from waypost._client.settings.options import TIMEOUT_S
-from waypost._os.concealed import conceal
-from waypost._protocol.calls.call_settings import PolicyName
-from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
 from waypost.model import Instance
 from waypost.simple._urls import PATH, SCHEME, split_url, url_of

@@ -7,8 +7,8 @@ import re
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from waypost._net.host_port import url_host
-from waypost._protocol.calls.destinations import destination_of
+from waypost._base.net.host_port import url_host
+from waypost._base.protocol.calls.destinations import destination_of
 from waypost.errors import Invalid
 from waypost.model import Instance, validate_host
 

@@ -6,8 +6,8 @@ frameworks, call ``registry``.
 pytest imports this package in every run if Waypost is installed, so its names are imported lazily.
 """
 
+lazy from waypost._base.protocol.json_views import InstanceView
 lazy from waypost._client.settings.extras import require_server
-lazy from waypost._protocol.json_views import InstanceView
 lazy from waypost.testing._providers import Provider
 lazy from waypost.testing._registry import (
     AsyncClock,

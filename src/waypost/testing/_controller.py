@@ -12,13 +12,13 @@ import asyncio
 from collections.abc import Callable, Container, Iterator
 from typing import Any, Final, NamedTuple
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.json_views import InstanceView, instance_view
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Expire
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
+from waypost._base.protocol.native.wire import DEADLINE_MS, PINGS_PER_LEASE
 from waypost._client.settings.namespace import chosen_namespace
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Expire
-from waypost._protocol.native.frames import FrameReader, encode_frame
-from waypost._protocol.native.wire import DEADLINE_MS, PINGS_PER_LEASE
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import Server

@@ -3,11 +3,11 @@
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from waypost._calls.router import close_shared_clients
+from waypost._client.calls.router import close_shared_clients
 from waypost._client.connect import default_async_clients, default_blocking_clients
+from waypost._client.lifecycle.observer import observers
 from waypost._client.registry import core_of
 from waypost._client.settings.defaults import read_again
-from waypost._lifecycle.observer import observers
 
 
 def why_not_movable() -> str:

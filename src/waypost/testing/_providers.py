@@ -3,7 +3,7 @@
 from typing import Protocol
 from urllib.parse import urlsplit
 
-from waypost._net.host_port import join_host_port
+from waypost._base.net.host_port import join_host_port
 from waypost.model import Instance, Record
 
 

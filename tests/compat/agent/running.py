@@ -12,9 +12,9 @@ import httpx2
 from tests.support import access
 from tests.support.nodes import UNVERIFIED
 from tests.support.waiting import wait_until
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._compat.agent.app import Agent, AgentConfig
-from waypost._net.host_port import split_host_port
-from waypost._protocol.access.connection_string import parse_connection_string
 
 
 class RunningAgent:

@@ -20,7 +20,7 @@ from tests.support.network_guard.plugin import guard_environment
 from tests.support.paths import ROOT
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._base.protocol.instance_address import PLACEHOLDER_PORT
 
 PAGE = "".join(
     (ROOT / "docs" / name).read_text() for name in ("integrations/hooks.md", "how-to/run.md")

@@ -18,7 +18,7 @@ import waypost
 from tests.interop.deploy.fleet import COMMANDS, fleet
 from tests.interop.deploy.rows import ROWS
 from tests.support.callers import CALLERS, caller
-from waypost._calls.router import close_shared_clients
+from waypost._client.calls.router import close_shared_clients
 
 CLIENTS = 8
 """There are more clients than workers, so a worker that waits on an idle connection is noticed."""

@@ -5,7 +5,7 @@ import pytest
 from tests.interop.deploy.fleet import COMMANDS, START_TIMEOUT_S, Fleet, empty_fleet
 from tests.support.waiting import wait_until
 
-WARN_SOON = "from waypost._lifecycle import settings\nsettings.WARN_S = 0.2\n"
+WARN_SOON = "from waypost._client.lifecycle import settings\nsettings.WARN_S = 0.2\n"
 BLOCK = "import time\ntime.sleep(600)\n"
 BLOCKED_STARTUP = """
 import asyncio, waypost

@@ -21,7 +21,7 @@ from tests.support.ports import free_port
 from tests.support.processes import Process
 from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._protocol.routing.readiness import REASONS
+from waypost._base.protocol.routing.readiness import REASONS
 from waypost.model import Record
 
 UVICORN = "uvicorn lifecycle_app:asgi --port {port}"

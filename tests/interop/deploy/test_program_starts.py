@@ -13,7 +13,7 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.processes import Cli
 from tests.support.waiting import TIMEOUT_S
-from waypost._lifecycle.sockets import count_waiting
+from waypost._client.lifecycle.sockets import count_waiting
 
 SLOW_APP = """
 import os, time

@@ -13,7 +13,7 @@ from shop.asgi import app
 app = waypost.asgi.registered(app, "orders", port=int(os.environ["PUBLISHED"]))
 """
 JOINED = """
-from waypost._lifecycle import workers
+from waypost._client.lifecycle import workers
 init = workers.SharingWorker.__init__
 workers.SharingWorker.__init__ = lambda *args: init(*args) or print("joined", flush=True)
 """

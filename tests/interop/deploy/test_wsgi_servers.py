@@ -21,7 +21,7 @@ UWSGI = "uwsgi --module shop.caller:app --http-socket 127.0.0.1:8000"
 BUSY_CLIENT_THREAD = """
 import waypost
 from waypost._client import blocking
-from waypost._os import client_thread
+from waypost._base.os import client_thread
 loop = client_thread.client_loop_of(blocking.current_core(waypost.connect().blocking())).loop
 def work():
     sum(range(100_000))
@@ -45,7 +45,7 @@ print("stopped by its own handler")
 """
 STOPPED_WHILE_BOOTING = """
 import os, signal, time, waypost
-from waypost._lifecycle import election as module
+from waypost._client.lifecycle import election as module
 def stop():
     os.kill(os.getppid(), signal.SIGTERM)
     os.kill(os.getpid(), signal.SIGTERM)

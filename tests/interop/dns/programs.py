@@ -14,7 +14,7 @@ from tests.interop.lifecycle import INSTANCE_IDS, SERVICE
 from tests.support.clients.program import SHUTDOWN_POLL_S, Program
 from tests.support.downloads import conda_environment, installed
 from tests.support.ports import free_ports
-from waypost._net.event_loop import new_event_loop
+from waypost._base.net.event_loop import new_event_loop
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig

@@ -9,9 +9,9 @@ from threading import Thread
 from typing import Any
 
 import waypost
+from waypost._base.protocol.reports.tally import Tally
 from waypost._client.blocking import live_service_of
-from waypost._lifecycle.load_meter import LoadMeter, MeasuredRequest
-from waypost._protocol.reports.tally import Tally
+from waypost._client.lifecycle.load_meter import LoadMeter, MeasuredRequest
 
 THREADS = 4
 

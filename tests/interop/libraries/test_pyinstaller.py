@@ -104,10 +104,10 @@ asyncio.run(call_async(balancer))
 print(waypost.grpc.channel("echo", balancer).unary_unary("/t.T/Echo")(b"blocking"))
 server.stop(0)
 
-from waypost._protocol.exact_version import exact_version
+from waypost._base.protocol.exact_version import exact_version
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
-from waypost._net.event_loop import new_event_loop
+from waypost._base.net.event_loop import new_event_loop
 
 config = ServerConfig(native_port=0, http_port=0, apis=("consul", "eureka", "xds"))
 node = ServerThread(config, loop_factory=new_event_loop).start()
@@ -140,7 +140,7 @@ def output_of(program: Path) -> list[str]:
 def install_wheel(folder: Path) -> Path:
     """Install a copy of the project that has a recorded commit, as the sdist has."""
     source, target = copy_of_project(folder / "source"), folder / "packages"
-    (source / "src/waypost/_protocol/commit.txt").write_text("1a2b3c4d\n")
+    (source / "src/waypost/_base/protocol/commit.txt").write_text("1a2b3c4d\n")
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", target]
     with allow_downloads():
         subprocess.run([*pip, source], check=True)

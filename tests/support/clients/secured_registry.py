@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.nodes import server_config
 from tests.support.processes import Cli
-from waypost._net.event_loop import new_event_loop
+from waypost._base.net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
 from waypost._server.cluster.node_config import NodeConfig
 

@@ -26,9 +26,9 @@ from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import RESPONSES, WITHOUT_RESPONSE, Peer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
-from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
-from waypost._protocol.native.commands import Attach, Deregister, Register, SetHealth
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.native import admin_wire, agent_wire, provider_wire, wire
+from waypost._base.protocol.native.commands import Attach, Deregister, Register, SetHealth
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._server.api.native.framed_connection import LINGER_S
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.features.traffic.gateway_reports import INDEX_MS

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
-from waypost._protocol.access.identities import Grants, grants_text
+from waypost._base.protocol.access.identities import Grants, grants_text
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 

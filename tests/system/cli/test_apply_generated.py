@@ -22,12 +22,12 @@ from tests.support.nodes import secured_config, server_in_thread
 from tests.support.paths import ROOT
 from tests.support.processes import Cli, NodeProcess
 from tests.support.secured import connection_string_for
-from waypost._application.files import read_configuration
+from waypost._apps.file.files import read_configuration
+from waypost._base.net.operator_socket import operator_connection_string
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService, Entry, EntryKey
 from waypost._client.admin import request_configuration
-from waypost._net.operator_socket import operator_connection_string
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService, Entry, EntryKey
 from waypost.errors import TimedOut, Unavailable
 
 SLOW = settings(suppress_health_check=list(HealthCheck), phases=[Phase.generate])

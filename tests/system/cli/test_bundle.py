@@ -18,13 +18,13 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.processes import Cli
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
 from tests.support.waiting import wait_until
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native import commands, wire
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.problems import NodeProblem
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native import commands, wire
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.problems import NodeProblem
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.features.diagnostics import bundle

@@ -11,7 +11,7 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.processes import Cli
 from tests.support.secured import administer, allow, bearer, connection_string_for
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.node_reports import REPORT
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.runtime.problems import per_service

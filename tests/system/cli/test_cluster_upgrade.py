@@ -6,8 +6,8 @@ from unittest import mock
 import pytest
 from click.testing import CliRunner
 
+from waypost._base.protocol.versions import NEWEST, Build
 from waypost._cli import cluster, output
-from waypost._protocol.versions import NEWEST, Build
 
 
 @pytest.mark.parametrize("other", ["new", "old"])

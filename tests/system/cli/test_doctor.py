@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import Cli
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.native.wire import NodeStatus
+from waypost._base.protocol.problems import NodeProblem
 from waypost._cli.doctor.findings import Finding
 from waypost._cli.doctor.machine import (
     FSYNCS,
@@ -16,9 +19,6 @@ from waypost._cli.doctor.machine import (
     time_fsyncs,
 )
 from waypost._cli.doctor.members import Seen, judge_together, look, parse_members
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.native.wire import NodeStatus
-from waypost._protocol.problems import NodeProblem
 from waypost.errors import Invalid
 
 

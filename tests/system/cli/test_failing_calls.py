@@ -131,7 +131,7 @@ def test_tcp_connection_is_logged_when_it_ends(cli: Cli) -> None:
 @pytest.mark.parametrize("returns", [True, False])
 def test_reader_that_stops_delays_no_call_and_no_exit(port: int, returns: bool) -> None:
     local = free_port()
-    small_queue = "from waypost._calls import access_log; access_log.QUEUED_MAX = 10"
+    small_queue = "from waypost._client.calls import access_log; access_log.QUEUED_MAX = 10"
     program = f"{small_queue}; import runpy; runpy.run_module('waypost', run_name='__main__')"
     env = os.environ | {"WAYPOST": f"static:shop=127.0.0.1:{port}", "WAYPOST_ACCESS_LOG": "text"}
     command = sys.executable, "-c", program, "proxy", f"shop:{local}"

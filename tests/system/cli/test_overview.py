@@ -12,9 +12,9 @@ from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
 from tests.support.secured import connection_string_for
 from tests.support.waiting import TIMEOUT_S, poll_until
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.native.wire import Inspect
 from waypost._client.registry import core_of
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.native.wire import Inspect
 
 LONG_NAME = "recommendations-api"
 

@@ -15,7 +15,7 @@ from tests.support.processes import Cli, Process
 from tests.support.secured import bearer
 from tests.support.waiting import poll_until
 from tests.system.cli.test_apply import Site
-from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._server.features.diagnostics import programs
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="The programs need a shell.")

@@ -149,7 +149,7 @@ def test_mistake_is_reported_before_the_program_starts(
 FAULTY = """
 import os
 from waypost._cli.main import main
-from waypost._proxy.outbound.port import LocalPort
+from waypost._apps.proxy.outbound.port import LocalPort
 LocalPort.sweep = lambda _: os.path.exists(os.environ["FAULT"]) and 1 / 0
 raise SystemExit(main())
 """

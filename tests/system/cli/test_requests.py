@@ -6,10 +6,10 @@ import threading
 
 from tests.support.processes import Cli
 from tests.support.waiting import TIMEOUT_S, poll_until
+from waypost._base.protocol.access.addresses import parse_addresses
+from waypost._base.protocol.native import wire
 from waypost._client.blocking import BlockingRegistry
 from waypost._client.link.connection import ClientOrigin, open_connection
-from waypost._protocol.access.addresses import parse_addresses
-from waypost._protocol.native import wire
 
 
 def test_services_prints_counts_as_json(cli: Cli, server: str, registry: BlockingRegistry) -> None:

@@ -14,9 +14,9 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
-from waypost._lifecycle.connections import Connections, SocketStatistics
-from waypost._lifecycle.sockets import Listening
-from waypost._supervisor.model_server import open_requests
+from waypost._apps.supervisor.model_server import open_requests
+from waypost._client.lifecycle.connections import Connections, SocketStatistics
+from waypost._client.lifecycle.sockets import Listening
 
 PROGRAM = """
 import os, pathlib, sys

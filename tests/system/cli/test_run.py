@@ -380,7 +380,7 @@ def test_program_starts_before_the_client_is_imported(cli: Cli) -> None:
     )
     result = cli.spawn("run", "--", sys.executable, "-c", code, "run", "web", "--", "true")
 
-    later = {"asyncio", "ssl", "waypost._application.programs"}
+    later = {"asyncio", "ssl", "waypost._apps.file.programs"}
     assert {"click", *later} & set(result.err.split()) == {"click"}
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
-from waypost._protocol.access.credentials import validate_token
+from waypost._base.protocol.access.credentials import validate_token
 from waypost._server.pki.cluster_secret import read_cluster_secret
 
 

@@ -10,10 +10,10 @@ import pytest
 import waypost
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._client.admin import request_access
 from waypost._client.registry import Registry
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
-from waypost._protocol.native.admin_wire import AccessRequest
 from waypost.errors import Unauthenticated
 
 pytestmark = pytest.mark.virtual_time

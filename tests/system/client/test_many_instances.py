@@ -10,7 +10,7 @@ import waypost
 from tests.support.clusters import Cluster
 from tests.support.secured import allow, connected, connection_string_for
 from tests.support.waiting import wait_until
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.model import Record
 

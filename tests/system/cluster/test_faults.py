@@ -12,7 +12,7 @@ from tests.support.process_cluster import request
 from tests.support.waiting import wait_until
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
 from tests.virtual.programs import Node
-from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.node_config import NodeConfig
 
 pytestmark = pytest.mark.virtual_time

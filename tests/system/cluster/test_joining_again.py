@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.restore import restore
 from waypost._server.cluster.snapshot_transfer import SnapshotSender

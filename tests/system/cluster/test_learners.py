@@ -12,7 +12,7 @@ from tests.support.fleets import CLIENTS, enforce, fleet, wait_until_spread
 from tests.support.secured import connected, connection_string_for
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 from waypost._server.cluster import peer_nodes
 from waypost._server.cluster.client_counts import MISSING_NS, NEAR_NS
 from waypost._server.pki.cluster_secret import generate_cluster_secret

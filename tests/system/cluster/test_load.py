@@ -9,7 +9,7 @@ import waypost
 from tests.support.clusters import Cluster
 from tests.support.process_cluster import RawConnection
 from tests.support.waiting import wait_until
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 
 pytestmark = pytest.mark.virtual_time
 

@@ -10,7 +10,7 @@ from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native.commands import Register
 from waypost._server.app import Server
 from waypost._server.cluster.second_registry import send_claim
 from waypost._server.pki.cluster_secret import generate_cluster_secret

@@ -10,8 +10,8 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._protocol.native.wire import Resolve
+from waypost._base.protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.wire import Resolve
 from waypost._server.app import Server
 from waypost._server.cluster import peer_nodes
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS

@@ -9,7 +9,7 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.process_cluster import linearizable, request
 from tests.support.writer import Writer
-from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 
 pytestmark = pytest.mark.virtual_time
 

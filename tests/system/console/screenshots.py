@@ -25,7 +25,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.console.long_names import LONG_VIEWS, add_long_names
 from tests.system.console.shop import SHOP, Service, Shop, shop_of
 from waypost import Registration
-from waypost._protocol.native.commands import Attach, Command, RecordRun
+from waypost._base.protocol.native.commands import Attach, Command, RecordRun
 
 WIDTHS = 1280, 390
 SET_THEME = """(theme) => {

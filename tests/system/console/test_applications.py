@@ -12,9 +12,9 @@ from tests.support.applications import DECLARATIONS, placed, shop, store_record
 from tests.support.browser import chromium
 from tests.support.nodes import server_in_thread
 from tests.support.processes import Cli
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.native.placements import PlacementHealth
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.placements import PlacementHealth
 
 
 def test_chosen_namespace_shows_only_its_applications() -> None:

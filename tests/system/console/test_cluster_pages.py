@@ -14,9 +14,9 @@ from tests.support.browser import chromium
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import WAYPOST, NodeProcess, run_process
 from tests.support.waiting import TIMEOUT_S, poll_until
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import encode_frame
 
 
 @pytest.fixture(scope="module")

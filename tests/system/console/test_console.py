@@ -25,8 +25,8 @@ from tests.support.nodes import server_in_thread
 from tests.support.ports import free_port
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import TIMEOUT_S, poll_until
-from waypost._protocol.native.commands import Apply, RecordRun
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
+from waypost._base.protocol.native.commands import Apply, RecordRun
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredWorker
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
 

@@ -17,9 +17,9 @@ from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import poll_until
-from waypost._application.program_checks import is_in_use
-from waypost._protocol.native.commands import Command, Register, SetHealth
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._apps.file.program_checks import is_in_use
+from waypost._base.protocol.native.commands import Command, Register, SetHealth
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.app import ServerThread
 from waypost.model import Instance
 

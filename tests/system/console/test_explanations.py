@@ -10,8 +10,8 @@ from tests.support.nodes import running_server
 from tests.support.routing import rejecting_rule, write_rule
 from tests.unit.server.api.test_traffic import described
 from tests.unit.server.features.diagnostics.test_routes import fail_on
+from waypost._base.protocol.native.commands import Deregister
 from waypost._cli import status
-from waypost._protocol.native.commands import Deregister
 from waypost._server.runtime.chunking import in_slices
 
 

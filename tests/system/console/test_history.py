@@ -13,8 +13,8 @@ from playwright.sync_api import Browser, Page, expect
 from tests.support.browser import launched
 from tests.support.nodes import server_in_thread
 from tests.support.waiting import poll_until
-from waypost._protocol.native.commands import Apply, Deregister, RecordRun, Register
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
+from waypost._base.protocol.native.commands import Apply, Deregister, RecordRun, Register
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredWorker
 from waypost.model import Instance
 
 

@@ -10,7 +10,7 @@ from tests.support import applications
 from tests.support.browser import VIEWS, launched
 from tests.support.nodes import server_in_thread
 from tests.system.console.long_names import IDS, LONG_VIEWS, SERVICE, VERSIONS, add_long_names
-from waypost._protocol.native.commands import Command, RecordRun, Register
+from waypost._base.protocol.native.commands import Command, RecordRun, Register
 from waypost.model import Instance
 
 MACHINE = "ip-10-120-33-207.eu-central-1.compute.internal"

@@ -12,9 +12,9 @@ from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server, server_in_thread
 from tests.support.waiting import TIMEOUT_S
 from tests.system.console.shop import Service, Shop
-from waypost._protocol.reports.attempt_keys import FAILED
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.reports.attempt_keys import FAILED
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.features.traffic.reports import Traffic
 from waypost.testing._registry import TemporaryRegistry
 

@@ -17,12 +17,12 @@ from tests.support.etcd import EtcdServer, abandon_lease, renews_lease
 from tests.support.native_peer import Peer
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.contract.engines import Engine
+from waypost._base.net.event_loop import new_event_loop
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native.commands import Command, Deregister
+from waypost._base.protocol.native.wire import NodeStatus, Resolve
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
-from waypost._net.event_loop import new_event_loop
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native.commands import Command, Deregister
-from waypost._protocol.native.wire import NodeStatus, Resolve
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Unavailable, WaypostError
 

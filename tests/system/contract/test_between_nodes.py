@@ -12,8 +12,8 @@ import waypost
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, on
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.admin_wire import ClusterRequest
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.cluster import client_counts
 
 

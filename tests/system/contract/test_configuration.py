@@ -5,10 +5,10 @@ from pathlib import Path
 
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import DURABLE, on
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore

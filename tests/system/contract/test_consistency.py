@@ -7,9 +7,9 @@ import pytest
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, WITH_LEADER, on
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Register
-from waypost._protocol.native.wire import Resolve
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Register
+from waypost._base.protocol.native.wire import Resolve
 from waypost.errors import TooStale, Unavailable
 from waypost.model import Instance
 

@@ -12,9 +12,9 @@ import pytest
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ThreadedCluster
 from tests.system.contract.engines import REPLICATED, on
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._cli.main import commands
-from waypost._protocol.native import wire
-from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost.errors import CutOff
 
 LEASE_S = 4

@@ -9,8 +9,8 @@ import pytest
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, REPLICATED, on
-from waypost._protocol.health_checks import NodeEntry
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import NodeEntry
+from waypost._base.protocol.native.commands import (
     CheckKey,
     DropKey,
     OnNode,

@@ -8,9 +8,9 @@ from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import DURABLE, REPLICATED, on
 from tests.system.contract.watches import WatchRecorder, client_watch
-from waypost._protocol.health_checks import ALIVE, Check
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Command, PutCheck, Register
+from waypost._base.protocol.health_checks import ALIVE, Check
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Command, PutCheck, Register
 from waypost.model import Instance
 
 TTL_MS = 1_000

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.system.contract.clusters import Cluster
-from waypost._protocol.health_checks import ALIVE
-from waypost._protocol.native.commands import ReportCheck
+from waypost._base.protocol.health_checks import ALIVE
+from waypost._base.protocol.native.commands import ReportCheck
 
 pytestmark = pytest.mark.needs("agent")
 

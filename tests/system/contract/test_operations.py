@@ -9,9 +9,9 @@ from tests.support.native_peer import Peer
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.watches import WatchRecorder, client_watch, raw_watch
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Register
 from waypost._client.provider.check import Check
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Register
 from waypost.errors import Invalid, NoInstance, Superseded, UnknownInstance
 from waypost.model import Instance
 

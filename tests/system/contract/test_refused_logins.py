@@ -2,8 +2,8 @@
 
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import PutIdentity, RevokeIdentity
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import PutIdentity, RevokeIdentity
 
 
 async def test_every_node_reports_a_refusal_until_the_revocation(cluster: Cluster) -> None:

@@ -8,8 +8,8 @@ from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, REPLICATED, on
 from tests.system.contract.watches import raw_watch
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import ClientCommand, Deregister, Register, SetHealth
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import ClientCommand, Deregister, Register, SetHealth
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 

@@ -9,8 +9,8 @@ from tests.support.waiting import wait_until
 from tests.support.webhooks import deploy, receiving
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rollouts import RolloutAction, RolloutRequest
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollouts import RolloutAction, RolloutRequest
 from waypost._server.features.traffic.rollouts import external_checks
 
 

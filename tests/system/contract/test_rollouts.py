@@ -7,9 +7,9 @@ import pytest
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost.model import Instance
 
 pytestmark = pytest.mark.grants("operate")

@@ -9,8 +9,8 @@ import waypost
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import DURABLE, REPLICATED, on
-from waypost._protocol.native.wire import Inspect
-from waypost._protocol.routing.rules import Rollout, RoutingRule
+from waypost._base.protocol.native.wire import Inspect
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore

@@ -3,7 +3,7 @@
 from tests.support.waiting import wait_until
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import REPLICATED, on
-from waypost._protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 from waypost.model import Instance
 
 

@@ -10,7 +10,7 @@ from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, REPLICATED, on
 from tests.system.contract.watches import client_watch, raw_watch
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 from waypost.model import Change
 
 

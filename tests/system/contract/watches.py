@@ -4,8 +4,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 from tests.support.native_peer import Peer
+from waypost._base.protocol.native import wire
 from waypost._client.registry import Registry
-from waypost._protocol.native import wire
 from waypost.model import Change
 
 

@@ -18,9 +18,9 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.system.docs.runner import blocks_of
 from waypost import errors, model
-from waypost._protocol import health_checks
-from waypost._protocol.access import mutual_tls
-from waypost._protocol.native import (
+from waypost._base.protocol import health_checks
+from waypost._base.protocol.access import mutual_tls
+from waypost._base.protocol.native import (
     admin_wire,
     agent_wire,
     applications,
@@ -30,10 +30,10 @@ from waypost._protocol.native import (
     provider_wire,
     wire,
 )
-from waypost._protocol.native.frames import encode_frame
-from waypost._protocol.reports import traffic
-from waypost._protocol.routing import readiness, rollouts
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.native.frames import encode_frame
+from waypost._base.protocol.reports import traffic
+from waypost._base.protocol.routing import readiness, rollouts
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.api.native import connection, framed_connection, requester
 from waypost._server.catalog import deduplication
 from waypost.model import _limits

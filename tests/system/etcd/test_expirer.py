@@ -3,7 +3,7 @@
 from tests.support.etcd import abandon_lease
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import EtcdNode, diskless
-from waypost._protocol.native.commands import Attach, Outcome, Register
+from waypost._base.protocol.native.commands import Attach, Outcome, Register
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.model import Instance

@@ -4,7 +4,7 @@ import asyncio
 
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import diskless
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.versions import NEWEST
 from waypost._server.etcd_client.settings import EtcdSettings
 
 

@@ -15,10 +15,10 @@ from tests.support.processes import Cli
 from tests.support.secured import administer, allow
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import EtcdNode, diskless, running
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import admin_wire
-from waypost._protocol.native.commands import Register, encode_part
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import admin_wire
+from waypost._base.protocol.native.commands import Register, encode_part
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.engine.etcd.registry_setup import create_registry

@@ -10,8 +10,8 @@ import pytest
 from tests.support.etcd import EtcdServer
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import diskless, running
-from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._base.protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.recovery import accept_restore

@@ -15,9 +15,9 @@ from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import wait_until
 from tests.system.etcd.logs import writer
 from tests.system.etcd.nodes import diskless, running
+from waypost._base.net.backoff import Backoff
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._client.admin import read_status
-from waypost._net.backoff import Backoff
-from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.engine.etcd.registry_setup import create_registry

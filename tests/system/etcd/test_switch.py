@@ -13,8 +13,8 @@ from tests.support.nodes import LocalServer
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import diskless
-from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._protocol.native.commands import Register, encode_part
+from waypost._base.protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.commands import Register, encode_part
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.engine.etcd.registry_setup import create_registry
 from waypost._server.etcd_client.client import EtcdClient

@@ -10,8 +10,8 @@ from tests.support.check_targets import ok, target
 from tests.support.clusters import Cluster
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import LogBatch, Register
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import LogBatch, Register
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.checks.assignment import (

@@ -11,8 +11,8 @@ from tests.support.nodes import running_server
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.commands import Register
 from waypost._server.cluster.node_config import NodeConfig
 from waypost.errors import Denied, UnknownInstance
 from waypost.model import Instance

@@ -30,7 +30,7 @@ import sys
 
 def test_it():
     loaded = {name for name in sys.modules if name.split(".")[0] == "waypost"}
-    loaded -= {"waypost", "waypost._installation"}
+    loaded -= {"waypost", "waypost._base", "waypost._base.installation"}
     assert loaded == {"waypost.testing", "waypost.testing.plugin"}
     assert not {"uvloop", "msgspec", "httptools"} & set(sys.modules)
 """,

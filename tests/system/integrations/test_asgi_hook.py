@@ -19,7 +19,7 @@ from starlette.testclient import TestClient
 
 import waypost
 from tests.support.processes import Process, run_process
-from waypost._lifecycle.hook import hooks_in
+from waypost._client.lifecycle.hook import hooks_in
 
 
 def is_registering() -> bool:

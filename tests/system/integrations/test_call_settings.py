@@ -18,7 +18,7 @@ from tests.support.nodes import LocalServer, server_in_thread
 from tests.support.processes import Cli
 from tests.support.replicas import replicas
 from tests.unit.server.api.test_call_settings import declare
-from waypost._protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.calls.call_settings import CallSettings
 
 URL = "http://orders.waypost/"
 CALLER = f"""

@@ -21,7 +21,7 @@ async def test_nothing_starts_before_the_first_call_by_name() -> None:
         assert b"waypost-service" not in b"".join(heads.values())
         assert threading.active_count() == 1
         call_grpc(os.environ["GRPC"])
-        assert "waypost._calls" not in sys.modules
+        assert "waypost._client.calls" not in sys.modules
 
         with waypost.explain() as reports:
             call_blocking(), call_async(), call_grpc(), call_grpc("dns:///Echo.waypost.")

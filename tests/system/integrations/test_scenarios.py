@@ -28,11 +28,11 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import CLOSE_DELAY_S
 from tests.support.waiting import wait_until
-from waypost._calls.router import _shared
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._client.calls.router import _shared
 from waypost.integrations._urllib.client_patch import install
 
 ADAPTERS = (*CALLERS, "urllib", "simple", "proxy", "grpc", "grpc.aio", "grpc proxy")

@@ -11,11 +11,11 @@ import pytest
 
 import waypost
 from tests.support.processes import Cli
-from waypost._extensions import apis
+from waypost._base.extensions import apis
 
 PROGRAM = """
 import os, pathlib, time
-import waypost, waypost._installation
+import waypost, waypost._base.installation
 
 def write(name, text=""):
     path = pathlib.Path("waypost", name)
@@ -23,9 +23,9 @@ def write(name, text=""):
     os.utime(path, (time.time() + 1,) * 2)  # A file system's clock can be coarse.
 
 def install(commit):
-    write("__init__.py"), write("model/__init__.py"), write("_protocol/commit.txt", commit)
+    write("__init__.py"), write("model/__init__.py"), write("_base/protocol/commit.txt", commit)
 
-waypost._installation._STARTING_S = 0
+waypost._base.installation._STARTING_S = 0
 {change}
 for _ in range(2):
     try:
@@ -34,8 +34,8 @@ for _ in range(2):
         print(error)
 """
 NODE = """
-import waypost._cli.main, waypost._installation
-waypost._installation._STARTING_S = 0
+import waypost._cli.main, waypost._base.installation
+waypost._base.installation._STARTING_S = 0
 waypost._cli.main.main()
 """
 RESTART = "Restart the whole program"
@@ -45,7 +45,7 @@ def run(folder: Path, commit: str, change: str) -> subprocess.CompletedProcess[s
     package = folder / "waypost"
     ignore = shutil.ignore_patterns("_server", "__pycache__")
     shutil.copytree(Path(waypost.__file__).parent, package, ignore=ignore)
-    (package / "_protocol/commit.txt").write_text(commit)
+    (package / "_base/protocol/commit.txt").write_text(commit)
     command = [sys.executable, "-c", PROGRAM.format(change=change)]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=True)
 
@@ -95,7 +95,7 @@ def test_patch_does_not_blame_its_library(tmp_path: Path) -> None:
 def test_node_needs_no_further_module(tmp_path: Path) -> None:
     package = tmp_path / "waypost"
     shutil.copytree(Path(waypost.__file__).parent, package)
-    (package / "_protocol/commit.txt").write_text("1a")
+    (package / "_base/protocol/commit.txt").write_text("1a")
     shared = {name: each.path for name, each in apis().items() if each.path}
     options = "--port=0", "--http-port=0", "--dns-port=0", f"--with={','.join(shared)}"
     command = [sys.executable, "-c", NODE, "serve", "--data-dir=data", *options]
@@ -103,7 +103,7 @@ def test_node_needs_no_further_module(tmp_path: Path) -> None:
         try:
             assert node.stdout is not None
             ready = json.loads(node.stdout.readline())
-            (package / "_protocol/commit.txt").write_text("2b")
+            (package / "_base/protocol/commit.txt").write_text("2b")
             cli = Cli(tmp_path)
 
             def problems() -> list[str]:

@@ -33,9 +33,9 @@ from tests.support.ports import free_port, free_ports
 from tests.support.processes import NodeProcess, Process
 from tests.support.standings import confirm, record_on
 from tests.support.waiting import poll_until
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._client.admin import write_application
-from waypost._net.host_port import split_host_port
-from waypost._protocol.access.connection_string import parse_connection_string
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 Scenario = Callable[["Lab"], Iterator[NodeProcess]]

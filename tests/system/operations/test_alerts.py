@@ -14,7 +14,7 @@ from tests.support.paths import ROOT
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
 from tests.system.operations.failures import FAILURES, NEEDS, Lab
-from waypost._protocol.problems import KINDS
+from waypost._base.protocol.problems import KINDS
 
 RULES = ROOT / "deploy/alerts.yml"
 ALERTS = re.findall(r"alert: (\w+)", RULES.read_text())

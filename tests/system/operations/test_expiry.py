@@ -11,9 +11,9 @@ from tests.support.etcd import EtcdServer
 from tests.support.processes import NodeProcess
 from tests.support.waiting import poll_until
 from tests.system.operations.failures import Lab, restart, set_clock, with_fake_clocks
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import FrameReader, encode_frame
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 
 HOUR_S = 3_600
 YEAR_S = 365 * 24 * HOUR_S

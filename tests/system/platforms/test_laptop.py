@@ -30,10 +30,10 @@ from tests.support.processes import FREE_PORTS
 from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.system.docs.runner import blocks_of
 from tests.system.platforms.machine import Machine
+from waypost._base.net.host_port import split_host_port
+from waypost._base.os.open_files import raise_files_max
 from waypost._cli import exits
 from waypost._cli.main import declared_commands
-from waypost._net.host_port import split_host_port
-from waypost._os.open_files import raise_files_max
 
 MACOS = Path(__file__).with_name("macos")
 SYSTEM = "imitated-macos" if sys.platform == "linux" else sys.platform
@@ -101,7 +101,7 @@ def test_readme_example_works_unchanged(machine: Machine) -> None:
 HOOKED = """
 import ctypes, os, sys, threading, time, waypost
 from starlette.applications import Starlette
-from waypost._lifecycle import election as module
+from waypost._client.lifecycle import election as module
 
 def press_ctrl_c():
     while not os.path.exists("stop"):

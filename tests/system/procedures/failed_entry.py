@@ -21,7 +21,7 @@ from tests.support.waiting import poll_until
 from tests.system.procedures.guides import DATA_DIR, GuideMachines, blocks
 
 BUG = """
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native.commands import Register
 from waypost._server.catalog.apply import COMMANDS
 
 def register(catalog, command, real=COMMANDS[Register]):

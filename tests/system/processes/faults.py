@@ -34,7 +34,7 @@ from tests.support.process_cluster import ClusterProcesses, request
 from tests.support.processes import NodeProcess
 from tests.support.waiting import wait_until
 from tests.system.processes.steady_load import Failed, SteadyLoad, describe_verdict
-from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost.errors import WaypostError
 
 Fault = Literal["kill", "stop", "partition", "wipe", "transfer"]

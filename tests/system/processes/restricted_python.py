@@ -44,8 +44,8 @@ def not_implemented(*_: object) -> NoReturn:
 
 def imitate_windows() -> None:
     # These modules choose by sys.platform. Only a real Windows Python can run their other branch.
-    import waypost._os.file_locks
-    import waypost._os.files  # noqa: F401
+    import waypost._base.os.file_locks
+    import waypost._base.os.files  # noqa: F401
 
     # httpcore imports Trio if it is installed, and Trio would choose its Unix implementation.
     sys.modules.update(dict.fromkeys([*UNIX_MODULES, "trio"]))

@@ -21,8 +21,8 @@ import msgspec
 from tests.support.process_cluster import ClusterProcesses, RawConnection
 from tests.support.processes import Process
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Register
 from waypost.model import Instance
 
 HOG: Final = "while True: pass"

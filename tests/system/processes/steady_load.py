@@ -18,14 +18,14 @@ from simulator.checkers.operations import Operation, Result, Verdict, text
 from simulator.checkers.session_guarantees import check_monotonic, check_staleness
 from simulator.checkers.witness import check_witness
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._base.protocol.access.addresses import parse_addresses
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Deregister, Refused, Register
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender
 from waypost._client.settings.options import ConnectOptions
-from waypost._protocol.access.addresses import parse_addresses
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Deregister, Refused, Register
 from waypost.errors import Superseded, WaypostError
 from waypost.model import Instance
 

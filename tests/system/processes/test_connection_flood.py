@@ -9,9 +9,9 @@ import pytest
 from tests.support.process_cluster import RawConnection
 from tests.support.processes import NodeProcess
 from tests.support.waiting import TIMEOUT_S
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Register
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Register
 from waypost.model import Instance
 
 FILES = 128

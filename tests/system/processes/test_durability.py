@@ -11,10 +11,10 @@ import pytest
 from tests.support.process_cluster import request_once
 from tests.support.processes import NodeProcess
 from tests.support.waiting import wait_until
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import ClientCommand, Deregister, Refused, Register
-from waypost._protocol.native.frames import FrameReader, encode_frame
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import ClientCommand, Deregister, Refused, Register
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost.model import Instance
 
 WRITERS = 8

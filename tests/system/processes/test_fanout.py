@@ -4,7 +4,7 @@ from pathlib import Path
 
 from benchmarks.frames import fan_out
 from tests.support.processes import NodeProcess
-from waypost._protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.connection_string import parse_connection_string
 
 
 async def test_thousand_watchers_get_each_change_once_in_order(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ HEAVY = (
     "waypost._cli",
     "waypost._consensus",
     "waypost._server",
-    "waypost._lifecycle.observer",
+    "waypost._client.lifecycle.observer",
 )
 FOR_WRITERS = (
     "waypost._client.blocking",
@@ -24,15 +24,15 @@ FOR_WRITERS = (
     "waypost._client.registry",
     "waypost._client.link.request_sender",
     "waypost._client.provider.session",
-    "waypost._protocol.native.admin_wire",
-    "waypost._protocol.native.agent_wire",
-    "waypost._protocol.reports.attempts",
-    "waypost._protocol.native.commands",
-    "waypost._protocol.native.configuration",
-    "waypost._protocol.access.identities",
-    "waypost._protocol.native.provider_wire",
-    "waypost._protocol.routing.rollouts",
-    "waypost._protocol.access.trust_rules",
+    "waypost._base.protocol.native.admin_wire",
+    "waypost._base.protocol.native.agent_wire",
+    "waypost._base.protocol.reports.attempts",
+    "waypost._base.protocol.native.commands",
+    "waypost._base.protocol.native.configuration",
+    "waypost._base.protocol.access.identities",
+    "waypost._base.protocol.native.provider_wire",
+    "waypost._base.protocol.routing.rollouts",
+    "waypost._base.protocol.access.trust_rules",
 )
 """Modules that only providers and operators need."""
 PROGRAM = """
@@ -55,7 +55,7 @@ def test_first_secured_call_imports_no_heavy_module() -> None:
             program = PROGRAM.format(prepare=prepare, call=call)
             imported = build.run("-c", program, **environment).split()
 
-            assert "waypost._protocol.access.verify_node" in imported
+            assert "waypost._base.protocol.access.verify_node" in imported
             assert not set(HEAVY).intersection(imported), name
             if name != "ServiceConsumer":  # The simple API opens a complete client.
                 assert not set(FOR_WRITERS).intersection(imported), name

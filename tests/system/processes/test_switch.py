@@ -14,7 +14,7 @@ from tests.support.etcd import EtcdServer
 from tests.support.process_cluster import ClusterProcesses, request
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.processes.steady_load import LoadClient, SteadyLoad, describe_verdict
-from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 
 WATCHED = "watched"
 PACE_S = 0.005

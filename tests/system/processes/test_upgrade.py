@@ -16,9 +16,9 @@ from tests.support.process_cluster import ClusterProcesses, request
 from tests.support.processes import Cli, NodeProcess
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.system.processes.steady_load import SteadyLoad, describe_verdict
+from waypost._base.protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.versions import NEWEST
 from waypost._client.admin import read_status
-from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._protocol.versions import NEWEST
 from waypost._server.engine.state_snapshots import SNAPSHOT_LOG_BYTES_MIN
 
 Environment = dict[str, str]

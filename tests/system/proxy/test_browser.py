@@ -6,8 +6,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from tests.support.browser import launched
 from waypost import Balancer
-from waypost._proxy.outbound.upstreams import open_fixed
-from waypost._proxy.server import Proxy
+from waypost._apps.proxy.outbound.upstreams import open_fixed
+from waypost._apps.proxy.server import Proxy
 
 HOSTS = "127.0.0.1", "localhost", "localhost.", "a.localhost", "[::ffff:127.0.0.1]", "site.test"
 REQUESTS = """([hosts, port]) => Promise.allSettled(hosts.flatMap(host => [

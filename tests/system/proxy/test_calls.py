@@ -15,8 +15,8 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._application.value_types import CERTIFICATES
-from waypost._protocol.reports.traffic import Counts
+from waypost._apps.file.value_types import CERTIFICATES
+from waypost._base.protocol.reports.traffic import Counts
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from tests.support.certificates import Certificates
 from tests.support.http_messages import CHUNKED, UPGRADE, chunk, length, request, response
 from tests.support.processes import Cli
 from tests.system.proxy.wire import Peer, listen, on_both_loops, proxy_process, static_registry
-from waypost._os.open_files import files_max, raise_files_max
+from waypost._base.os.open_files import files_max, raise_files_max
 
 pytestmark = [on_both_loops, pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.system.proxy.wire import Peer, Service, on_both_loops
-from waypost._net.http.stream import HTTP2_PREFACE
+from waypost._base.net.http.stream import HTTP2_PREFACE
 
 pytestmark = on_both_loops
 

@@ -19,9 +19,9 @@ from tests.system.proxy.wire import (
     proxy_process,
     static_registry,
 )
-from waypost._calls.instance_pools import UNUSED_S
+from waypost._base.protocol.reports.traffic import PATIENCE_S
+from waypost._client.calls.instance_pools import UNUSED_S
 from waypost._client.consumer.traffic import ServiceTraffic
-from waypost._protocol.reports.traffic import PATIENCE_S
 
 pytestmark = on_both_loops
 

@@ -16,8 +16,8 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._protocol.reports.traffic import Counts, InstanceCounts
-from waypost._proxy.outbound import health_watch
+from waypost._apps.proxy.outbound import health_watch
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
 
 
 def channel_to(url: str) -> grpc.aio.Channel:
@@ -106,7 +106,7 @@ async def test_connection_to_a_draining_instance_closes(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To ``waypost run``, the reply to a ping of grpc-go 1.85 looks like a call in flight."""
-    monkeypatch.setattr("waypost._proxy.outbound.pools.UNUSED_S", 3_600)
+    monkeypatch.setattr("waypost._apps.proxy.outbound.pools.UNUSED_S", 3_600)
     address = str(server.native_address)
     async with grpc_replicas(count=1) as group, waypost.connect(address) as registry:
         registration = await registry.register("orders", port=group.ports[0])

@@ -15,14 +15,14 @@ from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.replicas import replicas
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._calls.route import Route
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Apply, ReportCheck
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.reports.traffic import Counts
-from waypost._proxy.outbound.port import LocalPort
+from waypost._apps.proxy.outbound.port import LocalPort
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Apply, ReportCheck
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.reports.traffic import Counts
+from waypost._client.calls.route import Route
 
 _STREAM = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n"
 _OPENINGS = {
@@ -93,7 +93,7 @@ class Connection:
 @pytest.fixture
 def connection(server: LocalServer, monkeypatch: pytest.MonkeyPatch) -> Connection:
     sweeps, sweep = list[LocalPort](), LocalPort.sweep
-    monkeypatch.setattr("waypost._proxy.server.SWEEP_S", 0.02)
+    monkeypatch.setattr("waypost._apps.proxy.server.SWEEP_S", 0.02)
     monkeypatch.setattr(LocalPort, "sweep", lambda port: (sweep(port), sweeps.append(port)))
     return Connection(server, sweeps)
 
@@ -109,7 +109,7 @@ async def test_replaced_instance_loses_its_connections_without_an_error(
         await connection.register("a", connection.other_port)
         if kind == "response":
             assert await connection.is_open()
-            monkeypatch.setattr("waypost._proxy.outbound.resets.LONG_LIVED_S", 0)
+            monkeypatch.setattr("waypost._apps.proxy.outbound.resets.LONG_LIVED_S", 0)
         assert not await connection.is_open()
         await wait_until(lambda: counts.requests == 1, "the connection is reported")
     assert not counts.errors
@@ -209,7 +209,7 @@ async def test_reset_of_a_dead_machine_needs_two_signals(
         for signal in signals:
             assert await connection.is_open()
             if signal == "silence":
-                monkeypatch.setattr("waypost._proxy.outbound.resets.is_unacknowledged", bool)
+                monkeypatch.setattr("waypost._apps.proxy.outbound.resets.is_unacknowledged", bool)
             elif signal == "arrival":
                 await connection.register("c", connection.other_port)
             else:
@@ -248,7 +248,7 @@ async def test_static_instance_needs_no_tag(connection: Connection) -> None:
 async def test_stream_of_a_replaced_instance_ends_with_the_reason(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._proxy.outbound.resets.LONG_LIVED_S", 0)
+    monkeypatch.setattr("waypost._apps.proxy.outbound.resets.LONG_LIVED_S", 0)
     async with grpc_replicas() as group:
         await server.register("orders", "a", host="127.0.0.1", port=group.ports[0])
         async with (

@@ -35,7 +35,7 @@ from tests.system.proxy.wire import (
 
 pytestmark = on_both_loops
 
-PACKAGES_OF_A_CALL = "waypost._proxy", "waypost._net.http", "waypost._net.tunnel"
+PACKAGES_OF_A_CALL = "waypost._apps.proxy", "waypost._base.net.http", "waypost._base.net.tunnel"
 
 
 def names(message: Message) -> list[bytes]:

@@ -17,8 +17,8 @@ import waypost
 from tests.support.local_proxy import proxy_url
 from tests.support.nodes import LocalServer
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._calls.balancer import router_of
-from waypost._protocol.reports.traffic import InstanceCounts
+from waypost._base.protocol.reports.traffic import InstanceCounts
+from waypost._client.calls.balancer import router_of
 
 HTML = b"content-type", b"text/html; charset=utf-8"
 BROWSER = {"user-agent": "Mozilla/5.0"}

@@ -17,8 +17,8 @@ from tests.support.browser import launched
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.secured import connection_string_for
 from tests.support.waiting import poll_until
-from waypost._proxy.outbound.upstreams import open_fixed
-from waypost._proxy.server import Proxy
+from waypost._apps.proxy.outbound.upstreams import open_fixed
+from waypost._apps.proxy.server import Proxy
 
 ETAG = '"1-1"'
 """Builds with fixed times often have files of one size, and therefore equal ETags."""

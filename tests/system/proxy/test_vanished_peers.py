@@ -15,9 +15,9 @@ from unittest.mock import Mock
 from tests.support.namespaces import GATEWAY, Network, run_in_namespace
 from tests.support.waiting import poll_until
 from waypost import Balancer
-from waypost._net.keepalive import UNACKNOWLEDGED_S, is_unacknowledged
-from waypost._proxy.outbound.upstreams import open_fixed
-from waypost._proxy.server import Proxy
+from waypost._apps.proxy.outbound.upstreams import open_fixed
+from waypost._apps.proxy.server import Proxy
+from waypost._base.net.keepalive import UNACKNOWLEDGED_S, is_unacknowledged
 
 LIMIT_S = 30
 WATCHED_S = 45

@@ -21,9 +21,9 @@ from tests.support.processes import Cli
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import TIMEOUT_S
 from waypost import Balancer
-from waypost._net.host_port import split_host_port
-from waypost._proxy.outbound.upstreams import open_fixed
-from waypost._proxy.server import Proxy
+from waypost._apps.proxy.outbound.upstreams import open_fixed
+from waypost._apps.proxy.server import Proxy
+from waypost._base.net.host_port import split_host_port
 
 Headers = list[tuple[bytes, bytes]]
 _SCHEMES = "http", "tcp", "other"

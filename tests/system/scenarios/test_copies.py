@@ -8,15 +8,15 @@ import pytest
 from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Program
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._client.admin import request_access
+from waypost._client.lifecycle.claim import HANDOVER_S, Claim
+from waypost._client.lifecycle.lifecycle import Lifecycle
+from waypost._client.lifecycle.server import Events, Server
+from waypost._client.lifecycle.settings import InstanceSettings
+from waypost._client.lifecycle.sockets import Listening
 from waypost._client.registry import TTL_DEFAULT_S
-from waypost._lifecycle.claim import HANDOVER_S, Claim
-from waypost._lifecycle.lifecycle import Lifecycle
-from waypost._lifecycle.server import Events, Server
-from waypost._lifecycle.settings import InstanceSettings
-from waypost._lifecycle.sockets import Listening
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.catalog.instances import registrations
 from waypost.model import Instance, Record
 

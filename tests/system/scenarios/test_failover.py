@@ -11,10 +11,10 @@ import pytest
 import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Node, Program
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._client.admin import request_cluster
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
-from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost._server.cluster.client_counts import ClientRebalance
 
 pytestmark = pytest.mark.virtual_time

@@ -12,7 +12,7 @@ import waypost
 from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Provider, PythonConsumer
-from waypost._protocol.access.identities import Grants
+from waypost._base.protocol.access.identities import Grants
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.needs("consul")]
 

@@ -8,13 +8,13 @@ import pytest
 
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Program
+from waypost._apps.supervisor.runs import PATIENCE_S, Recorder
+from waypost._base.protocol.native.applications import ApplicationRecord, RecordedProgram
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredWorker
 from waypost._client.admin import read_application, request_configuration, write_application
-from waypost._protocol.native.applications import ApplicationRecord, RecordedProgram
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredWorker
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
-from waypost._supervisor.runs import PATIENCE_S, Recorder
 
 pytestmark = pytest.mark.virtual_time
 

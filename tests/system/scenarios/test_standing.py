@@ -13,17 +13,17 @@ from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Node, Program
 from tests.virtual.world import inside
+from waypost._apps.supervisor import child, standing
+from waypost._apps.supervisor.standing import START_WAIT_S, StandingGuard, may_start
+from waypost._base.protocol.access.addresses import parse_addresses
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._client.admin import request_access
 from waypost._client.core import ClientCore
 from waypost._client.link import remembered_members
 from waypost._client.link.remembered_members import known_addresses
 from waypost._client.settings.options import connect_options
-from waypost._protocol.access.addresses import parse_addresses
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._supervisor import child, standing
-from waypost._supervisor.standing import START_WAIT_S, StandingGuard, may_start
 from waypost.model import Instance
 
 pytestmark = pytest.mark.virtual_time

@@ -9,8 +9,8 @@ import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import PythonConsumer
 from tests.virtual.verdict import count_calls, judge
-from waypost._balance.outliers import Ejection
-from waypost._protocol.native.provider_wire import Drained
+from waypost._base.protocol.native.provider_wire import Drained
+from waypost._client.balance.outliers import Ejection
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.needs("agent")]
 

@@ -18,9 +18,9 @@ from pathlib import Path
 from tests.support.namespaces import Machines
 from tests.support.processes import FREE_API_PORTS, Process
 from tests.support.waiting import poll_until
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import encode_frame
 
 SERVICE = "confidential-orders"
 _ALL_PROTOCOLS = 3

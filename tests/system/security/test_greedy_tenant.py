@@ -31,7 +31,7 @@ from tests.system.security.two_tenants import (
     login_of,
     pooling_proxy,
 )
-from waypost._net.host_port import split_host_port
+from waypost._base.net.host_port import split_host_port
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.views.pull_watch import FEEDS_MAX
 

@@ -16,17 +16,17 @@ from msgspec.structs import replace
 from tests.support.clusters import Cluster
 from tests.support.secured import administer, allow, connected, connection_string_for
 from tests.support.waiting import wait_until
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.commands import RotateSecret
+from waypost._base.protocol.native.frames import encode_frame
+from waypost._base.protocol.versions import NEWEST, Build
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import LAN
 from waypost._consensus.epochs.peer_messages import EpochKnown, encode_message
-from waypost._net.host_port import split_host_port
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.commands import RotateSecret
-from waypost._protocol.native.frames import encode_frame
-from waypost._protocol.versions import NEWEST, Build
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.peer_calls import STAGE
 from waypost._server.cluster.restore import restore

@@ -31,12 +31,12 @@ from tests.support.mutual_tls import (
 )
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, poll_until
+from waypost._base.net.tls import load_chain
+from waypost._base.protocol.access import certificates
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.access.mutual_tls import SPARE_S
 from waypost._client.consumer.certificate import Certificate
 from waypost._client.settings.arguments import InboundMeta
-from waypost._net.tls import load_chain
-from waypost._protocol.access import certificates
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.access.mutual_tls import SPARE_S
 from waypost._server.pki.cluster_secret import ClusterSecret
 from waypost.model import MTLS_KEY
 
@@ -144,7 +144,10 @@ def test_python_caller_presents_its_certificate(mesh: Mesh, adapter: str) -> Non
 @pytest.mark.usefixtures("orders")
 def test_truststore_does_not_replace_the_roots(mesh: Mesh, is_imported_first: bool) -> None:
     """truststore 0.10 replaces ``ssl.SSLContext`` with a class that does not derive from it."""
-    steps = ["import truststore; truststore.inject_into_ssl()", "import waypost._calls.mutual_tls"]
+    steps = [
+        "import truststore; truststore.inject_into_ssl()",
+        "import waypost._client.calls.mutual_tls",
+    ]
     lines = [*steps[:: -1 if is_imported_first else 1], "URL = 'http://orders.waypost/'"]
 
     result = mesh.python("web", "\n".join([*lines, *ADAPTERS.values()]))

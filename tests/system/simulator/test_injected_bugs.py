@@ -11,6 +11,7 @@ from simulator.plan import Engine, generate_plan
 from simulator.report import format_run, render_page
 from simulator.run import run_seed
 from simulator.shrink import shrink
+from waypost._base.protocol.native.commands import PutKey
 from waypost._cli import exits
 from waypost._consensus.core.contract import RequestId
 from waypost._consensus.core.entry import Index, Nid
@@ -20,7 +21,6 @@ from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import Prepare
 from waypost._consensus.core.raft import RaftCore
 from waypost._consensus.epochs.handover import Handover
-from waypost._protocol.native.commands import PutKey
 from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.keys.pairs import Draft, Miss

@@ -18,11 +18,22 @@ from typing import Any, Final, get_args
 import msgspec
 import pytest
 
-from waypost._protocol.access.identities import OPERATOR
-from waypost._protocol.native.commands import ActFor, Command, LogBatch, Refused, decode_batch
 from waypost._server.catalog import apply
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Applied, Catalog
+
+try:
+    from waypost._base.protocol.access.identities import OPERATOR
+    from waypost._base.protocol.native.commands import (
+        ActFor,
+        Command,
+        LogBatch,
+        Refused,
+        decode_batch,
+    )
+except ModuleNotFoundError:  # Up to 1.1
+    from waypost._protocol.access.identities import OPERATOR
+    from waypost._protocol.native.commands import ActFor, Command, LogBatch, Refused, decode_batch
 
 _ENTRIES_MAX: Final = 200
 """The entries that are kept of one log. Longer logs only fill a table up to its limit."""

@@ -82,10 +82,13 @@ release = survey.read_release(sys.argv[1], "m1")
 print(json.dumps({name: [survey.local_of(release, name).digest] for name in release.programs}))
 """
 _WITH_RECORD: Final = """
-try:
-    from waypost._deploy.on_machine import survey
-except ImportError:
-    from waypost._deploy import survey
+import pkgutil
+for package in "_apps.deploy.on_machine", "_deploy.on_machine", "_deploy":
+    try:
+        survey = pkgutil.resolve_name(f"waypost.{package}.survey:")
+        break
+    except ImportError:
+        pass
 survey._require_readable = lambda path, **options: None
 release = survey.read_release(sys.argv[1], "m1")
 specs = {name: survey.local_spec_of(release, name, has_data_folder=False) for name in release.programs}

@@ -20,10 +20,10 @@ from tests.support.mutual_tls import PROGRAM, exchange, is_open, presenting
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, poll_until
 from tests.system.upgrades.registries import NEW, Registry
+from waypost._base.protocol.native.applications import Departure
 from waypost._client.admin import write_application
 from waypost._client.consumer.certificate import Certificate
 from waypost._client.machine_tokens import obtain_token
-from waypost._protocol.native.applications import Departure
 
 OLD = releases.PREVIOUS
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support import releases
 from tests.support.waiting import poll_until
 from tests.system.upgrades.registries import NEW, Registry, losses
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.versions import NEWEST
 
 previous_release = pytest.mark.parametrize("release", [releases.PREVIOUS], ids=releases.short)
 

@@ -28,7 +28,7 @@ def current() -> schemas.Schema:
 def test_new_stored_types_declare_a_cluster_version(release: str, current: schemas.Schema) -> None:
     differences = schemas.stored_differences(schemas_of(release), current)
 
-    assert differences == [], "See src/waypost/_protocol/versioned.py."
+    assert differences == [], "See src/waypost/_base/protocol/versioned.py."
 
 
 @later_releases

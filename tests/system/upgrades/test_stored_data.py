@@ -6,7 +6,7 @@ import pytest
 
 from tests.support import releases
 from tests.system.upgrades.registries import NEW, Registry, losses
-from waypost._protocol.versions import NEWEST, V1, V2
+from waypost._base.protocol.versions import NEWEST, V1, V2
 
 every_release = pytest.mark.parametrize("release", releases.RELEASES, ids=releases.short)
 PARTS = ("saved", "logged")

@@ -11,19 +11,19 @@ import pytest
 import waypost
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._balance.pool import ServicePool
+from waypost._base.net import host_names
+from waypost._base.os.safe_logging import log, never_raises
+from waypost._base.os.tasks import start_task
+from waypost._client.balance.pool import ServicePool
 from waypost._client.consumer import traffic
 from waypost._client.core import ClientCore
 from waypost._client.link import channel
-from waypost._net import host_names
-from waypost._os.safe_logging import log, never_raises
-from waypost._os.tasks import start_task
 
 GEVENT = """
 from gevent import monkey; monkey.patch_all()
 import _thread, gevent.event, logging, os
-from waypost._os import safe_logging
-from waypost._os import threads
+from waypost._base.os import safe_logging
+from waypost._base.os import threads
 main, logged = _thread.get_native_id(), gevent.event.Event()
 class Handler(logging.Handler):
     def emit(self, record):
@@ -48,7 +48,7 @@ import atexit, gevent.hub
 def end_another_thread():
     threads._destroy_hub()
     print("exit")
-from waypost._os import threads
+from waypost._base.os import threads
 threads.HUB_EXIT_S, began = 60, threads.Flag()
 def destroy(hub):
     began.set()
@@ -64,8 +64,8 @@ began.wait(60)
 FORKING = """
 from gevent import monkey; monkey.patch_all()
 import os, gevent.hub
-from waypost._os import threads
-from waypost._os import client_thread
+from waypost._base.os import threads
+from waypost._base.os import client_thread
 began, has_forked = threads.Flag(), threads.Flag()
 gevent.hub.Hub.destroy = lambda hub: (began.set(), has_forked.wait(60))
 threads.start_thread(lambda: None, "test")

@@ -14,8 +14,8 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
+from waypost._base.protocol.native.commands import SetMutualTls
 from waypost._client.registry import Registry
-from waypost._protocol.native.commands import SetMutualTls
 from waypost.errors import (
     Invalid,
     NoInstance,

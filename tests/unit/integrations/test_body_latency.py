@@ -8,7 +8,7 @@ import pytest
 
 import waypost
 from tests.support.replicas import replicas
-from waypost._calls import open_body
+from waypost._client.calls import open_body
 from waypost._client.consumer.service import StartedCall
 
 

@@ -138,7 +138,7 @@ async def test_copied_session_uploads_to_slow_reader(
 ) -> None:
     import requests
 
-    monkeypatch.setattr("waypost._calls.call.CONNECT_S", 0.05)
+    monkeypatch.setattr("waypost._client.calls.call.CONNECT_S", 0.05)
     async with replicas() as servers:
         (original := requests.Session()).mount(
             "http://", waypost.requests.Adapter(servers.balancer())

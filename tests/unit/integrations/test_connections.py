@@ -13,7 +13,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
-from waypost._calls import reuse
+from waypost._client.calls import reuse
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +81,7 @@ async def test_connection_is_reused_after_streams_if_kept_open(name: str) -> Non
 async def test_upload_is_retried_after_connect_timeout(
     name: str, unreachable_port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._calls.call.CONNECT_S", 0.1)
+    monkeypatch.setattr("waypost._client.calls.call.CONNECT_S", 0.1)
     async with replicas(count=1) as servers:
         addresses = f"localhost:{unreachable_port},localhost:{servers.ports[0]}"
         balancer = waypost.Balancer(f"static:orders={addresses}", policy="round_robin")
@@ -99,7 +99,7 @@ def slow_name_server(monkeypatch: pytest.MonkeyPatch) -> None:
         time.sleep(0.6 if host in ("localhost", b"localhost") else 0)
         return look_up(host, *arguments, **options)
 
-    monkeypatch.setattr("waypost._calls.call.CONNECT_S", 0.5)
+    monkeypatch.setattr("waypost._client.calls.call.CONNECT_S", 0.5)
     monkeypatch.setattr(socket, "getaddrinfo", look_up_slowly)
 
 

@@ -11,7 +11,7 @@ import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import certified, replicas
 from tests.support.waiting import wait_until
-from waypost._calls import instance_pools
+from waypost._client.calls import instance_pools
 from waypost.testing._registry import TemporaryRegistry
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("name", CALLERS)]

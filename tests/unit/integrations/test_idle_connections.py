@@ -13,9 +13,9 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import EVERY_CHANNEL, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._calls import instance_pools, reuse
-from waypost._calls.balancer import router_of
-from waypost._calls.instance_pools import POOLS_BASE, POOLS_MIN, InstancePools
+from waypost._client.calls import instance_pools, reuse
+from waypost._client.calls.balancer import router_of
+from waypost._client.calls.instance_pools import POOLS_BASE, POOLS_MIN, InstancePools
 
 pytestmark = pytest.mark.slow
 

@@ -12,13 +12,13 @@ from tests.support.callers import CALLERS, caller
 from tests.support.ports import free_port
 from tests.support.replicas import replicas
 from tests.support.waiting import poll_until
-from waypost._balance import pool
-from waypost._calls import instance_pools
+from waypost._base.os.client_thread import client_loop_of
+from waypost._client.balance import pool
 from waypost._client.blocking import current_core
+from waypost._client.calls import instance_pools
 from waypost._client.consumer.consumer_core import SWEEP_S
 from waypost._client.consumer.service import EMPTY_IDLE_S, IDLE_S
 from waypost._client.core import ClientCore
-from waypost._os.client_thread import client_loop_of
 from waypost.testing import TemporaryRegistry, registry
 
 pytestmark = pytest.mark.slow
@@ -121,7 +121,7 @@ async def test_adapter_frees_idle_service_and_finds_it_again(
     # Treat every call as fast, so that the second one takes the path that records no outcome.
     monkeypatch.setattr(pool, "FAST_CALL_S", 60)
     monkeypatch.setattr(pool, "_RECORDING_PAUSE_S", 60)
-    monkeypatch.setattr("waypost._calls.call.FAST_CALL_S", 60)
+    monkeypatch.setattr("waypost._client.calls.call.FAST_CALL_S", 60)
     async with replicas() as servers, waypost.connect(server.address, cache_dir=None) as client:
         await client.register("orders", port=servers.ports[0])
         balancer = waypost.Balancer(client)

@@ -19,9 +19,9 @@ from tests.support.grpc_replicas import call_grpc
 from tests.support.local_proxy import proxy_url
 from tests.support.ports import free_port
 from tests.support.replicas import replicas
-from waypost._lifecycle import target_check
-from waypost._lifecycle.sockets import Listening
-from waypost._lifecycle.target_check import HookedService, rejected_target
+from waypost._client.lifecycle import target_check
+from waypost._client.lifecycle.sockets import Listening
+from waypost._client.lifecycle.target_check import HookedService, rejected_target
 
 pytestmark = pytest.mark.slow
 

@@ -72,7 +72,7 @@ async def test_status_500_is_repeated_once_unless_max_attempts_is_set(
 async def test_bad_request_does_not_prevent_the_retry_of_a_good_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("waypost._balance.budget._RECENT_RESPONSE_S", 3_600)
+    monkeypatch.setattr("waypost._client.balance.budget._RECENT_RESPONSE_S", 3_600)
     # The key sends each first attempt to the same instance, which is broken.
     async with (
         replicas("500", "", "500", "500", "500", "", count=2) as servers,

@@ -15,11 +15,11 @@ import waypost
 from tests.support.hooks import hook_with
 from tests.support.provider_reports import ProviderReports, provider_reports
 from tests.support.waiting import poll_until, wait_until
-from waypost._lifecycle import load_meter
-from waypost._lifecycle.load_meter import BATCH_SIZE, LoadMeter
-from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, bucket_of
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, bucket_of
+from waypost._client.lifecycle import load_meter
+from waypost._client.lifecycle.load_meter import BATCH_SIZE, LoadMeter
+from waypost._client.lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
 from waypost.integrations.grpc._server_hook import CallMeter
 
 pytestmark = pytest.mark.slow
@@ -327,7 +327,7 @@ async def test_grpc_server_reports_its_calls(
 
         if style != "threads":  # Such a method notices only its deadline.
             with monkeypatch.context() as patch:
-                patch.setattr("waypost._lifecycle.load_meter.OVERDUE_S", 0)
+                patch.setattr("waypost._client.lifecycle.load_meter.OVERDUE_S", 0)
                 call = get(b"hang")
                 await wait_until(lambda: reports.total().overdue, "the call is overdue")
             call.cancel()
@@ -336,7 +336,7 @@ async def test_grpc_server_reports_its_calls(
             call = get(b"hang", timeout=600)
             await wait_until(lambda: received.count(b"hang") == 2, "the server knows the deadline")
             with monkeypatch.context() as patch:
-                patch.setattr("waypost._lifecycle.load_meter.OVERDUE_S", 0)
+                patch.setattr("waypost._client.lifecycle.load_meter.OVERDUE_S", 0)
                 await wait_until(lambda: reports.total().overdue, "the long poll is overdue")
             call.cancel()
             await wait_until(lambda: reports.total().errors, "the long poll has ended")

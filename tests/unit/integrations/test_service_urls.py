@@ -5,7 +5,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import replicas
-from waypost._calls import router
+from waypost._client.calls import router
 
 pytestmark = pytest.mark.slow
 

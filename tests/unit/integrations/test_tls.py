@@ -14,7 +14,7 @@ import pytest
 import waypost
 from tests.support.callers import CALLERS, caller
 from tests.support.replicas import Replicas, certified, replicas
-from waypost._protocol.schemes import declares_tls
+from waypost._base.protocol.schemes import declares_tls
 from waypost.model import Instance
 from waypost.simple import ServiceConsumer, ServiceRegistry
 

@@ -13,10 +13,10 @@ from tests.support.callers import CALLERS, caller
 from tests.support.grpc_replicas import call_grpc, grpc_replicas, grpc_streams
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
-from waypost._calls import open_body
-from waypost._protocol.reports.attempt_keys import FAILED, UNTIMED
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import bucket_of
+from waypost._base.protocol.reports.attempt_keys import FAILED, UNTIMED
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import bucket_of
+from waypost._client.calls import open_body
 
 pytestmark = pytest.mark.slow
 
@@ -68,7 +68,7 @@ class AttemptCounter:
 async def test_retries_count_and_client_errors_are_not_failures(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._calls.call.FAST_CALL_S", 60)
+    monkeypatch.setattr("waypost._client.calls.call.FAST_CALL_S", 60)
     async with replicas("503", "200", "404", "500", "breaks off") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with caller(name, balancer) as call:
@@ -138,7 +138,7 @@ async def test_attempt_that_asyncio_timeout_ends_is_a_failure() -> None:
 async def test_canceled_call_has_failed_only_after_a_long_wait(
     patience_s: int, failed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._calls.call.PATIENCE_S", patience_s)
+    monkeypatch.setattr("waypost._client.calls.call.PATIENCE_S", patience_s)
     async with replicas("hangs") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:
@@ -153,7 +153,7 @@ async def test_canceled_call_has_failed_only_after_a_long_wait(
 async def test_broken_body_fails_the_call_unless_it_is_an_old_stream(
     stream_s: int, failed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost._protocol.reports.tally.STREAM_S", stream_s)
+    monkeypatch.setattr("waypost._base.protocol.reports.tally.STREAM_S", stream_s)
     async with replicas("breaks off") as servers:
         counter = AttemptCounter.of(balancer := servers.balancer())
         async with httpx2.AsyncClient(transport=waypost.httpx2.AsyncTransport(balancer)) as client:

@@ -17,12 +17,12 @@ from tests.support.secured import (
     connected,
     connection_string_for,
 )
+from waypost._base.net.operator_socket import SOCKET_FILE
+from waypost._base.protocol.access.certificates import generate_key, signing_request
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native import wire
 from waypost._cli.ui import KEY_HEADER, PageServer, RegistryHttp
 from waypost._client.admin import read_audit, read_certificate
-from waypost._net.operator_socket import SOCKET_FILE
-from waypost._protocol.access.certificates import generate_key, signing_request
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native import wire
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 from waypost.errors import Invalid, Rejected

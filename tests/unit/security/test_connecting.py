@@ -11,12 +11,12 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.waiting import wait_until
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.access.identities import Grants
 from waypost._client.core import ClientCore
 from waypost._client.provider import session
 from waypost._client.registry import Registry
 from waypost._client.settings.options import connect_options
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.identities import Grants
 from waypost._server.features.checks import reachability
 from waypost.errors import Denied
 

@@ -11,10 +11,10 @@ import pytest
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import PutKey
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import PutKey
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._server.api.http_server import request_reader
 from waypost._server.registry.auth import limits, unread
 from waypost._server.registry.auth.limits import Limits

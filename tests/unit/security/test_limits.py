@@ -12,8 +12,8 @@ from tests.support.native_peer import refusal
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Deregister, Register
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Deregister, Register
 from waypost._server.catalog import history
 from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Ledger, Limits, Usage
 from waypost._server.registry.writes.admission import COMMANDS_WAITING_MAX

@@ -6,11 +6,11 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connection_string_for
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.access.trust_rules import TrustRule, validate_trust_rule
+from waypost._base.protocol.native.admin_wire import AccessOperation, AccessRequest
 from waypost._client.admin import read_audit, read_whoami, request_access
 from waypost._client.machine_tokens import deploy_rights, obtain_token, renewed
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.access.trust_rules import TrustRule, validate_trust_rule
-from waypost._protocol.native.admin_wire import AccessOperation, AccessRequest
 from waypost.errors import Denied, Invalid, Unauthenticated
 
 pytestmark = pytest.mark.slow

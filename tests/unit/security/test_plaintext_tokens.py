@@ -6,14 +6,14 @@ from unittest import mock
 
 import pytest
 
+from waypost._base.net.host_names import server_names
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.access.identities import sha256_of, token_of
+from waypost._base.protocol.native.agent_wire import AgentTunnel
 from waypost._client.link import node_tls
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._compat.agent.tunnels import NotSent, Request, Tunnels, _Tunnel
-from waypost._net.host_names import server_names
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.access.identities import sha256_of, token_of
-from waypost._protocol.native.agent_wire import AgentTunnel
 from waypost.errors import Unavailable
 
 NODE = Address("node.test", 8300)

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, bearer, connected
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import PutIdentity
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import PutIdentity
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

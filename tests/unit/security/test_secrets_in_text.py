@@ -16,17 +16,17 @@ import waypost
 from tests.support.nodes import LocalServer
 from tests.support.paths import ROOT
 from tests.support.secured import connection_string_for
+from waypost._base.os.concealed import conceal, reveal
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.connection_string import parse_connection_string, without_token
+from waypost._base.protocol.access.credentials import without_misplaced_secret
+from waypost._base.protocol.access.identities import token_of
+from waypost._base.protocol.native.wire import LoginToken
 from waypost._cli.main import run
 from waypost._cli.stderr_log import OneLine
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.login import _read_jwt
 from waypost._client.settings.options import connect_options
-from waypost._os.concealed import conceal, reveal
-from waypost._os.terminal import warn
-from waypost._protocol.access.connection_string import parse_connection_string, without_token
-from waypost._protocol.access.credentials import without_misplaced_secret
-from waypost._protocol.access.identities import token_of
-from waypost._protocol.native.wire import LoginToken
 from waypost._server.pki.cluster_secret import read_cluster_secret
 from waypost.errors import Invalid, WaypostError, redacted
 

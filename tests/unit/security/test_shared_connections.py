@@ -11,7 +11,7 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, connected
 from tests.support.waiting import wait_until
-from waypost._protocol.access.identities import Grants
+from waypost._base.protocol.access.identities import Grants
 from waypost._server.api.http_server.app import ChunkedResponse
 from waypost._server.api.http_server.open_connections import CHANGED_MAX, Closable, HttpConnections
 from waypost._server.api.http_server.request import HttpClient, Request, RequestHead

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native.commands import Register
 from waypost.model import Instance
 
 pytestmark = pytest.mark.slow

@@ -8,8 +8,8 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import wire
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import wire
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.runtime.scheduler import Callback, Priority, Scheduler
 

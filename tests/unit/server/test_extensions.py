@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.nodes import running_server, secured_config
 from tests.support.secured import allow, bearer
-from waypost._extensions import apis, extensions
+from waypost._base.extensions import apis, extensions
 
 ON_HTTP_PORT = [name for name, each in apis().items() if each.path]
 
@@ -60,7 +60,7 @@ async def test_default_node_opens_no_port_of_an_extension() -> None:
 def test_default_node_imports_only_the_declarations_of_the_extensions() -> None:
     program = """if True:
         import http.client, sys
-        from waypost._extensions import apis
+        from waypost._base.extensions import apis
         from waypost._server.app import ServerThread
         from waypost._server.config import ServerConfig
 

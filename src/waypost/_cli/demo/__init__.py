@@ -19,12 +19,12 @@ import click
 
 from waypost._cli import exits
 from waypost.errors import WaypostError
+lazy from waypost._base.os import signals
 lazy from waypost._cli.demo.cluster_scenario import run_cluster_scenario
 lazy from waypost._cli.demo.playground import run_playground
 lazy from waypost._cli.demo.processes import DemoFailure, DemoProcesses
 lazy from waypost._cli.demo.scenario import run_scenario
 lazy from waypost._cli.demo.screen import DemoScreen
-lazy from waypost._os import signals
 
 
 @click.group(invoke_without_command=True)

@@ -16,13 +16,13 @@ from pathlib import Path
 from typing import Final
 
 import waypost
+from waypost._base.net.free_ports import free_ports
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until_given
 from waypost._cli.demo.screen import WINDOW_S, DemoScreen, ms_since
 from waypost._cli.demo.traffic import Traffic
 from waypost._client.admin import request_cluster
-from waypost._net.free_ports import free_ports
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
 from waypost.errors import Unavailable, WaypostError
 
 LEDGER: Final = "ledger"

@@ -14,12 +14,12 @@ from typing import Final
 import httpx2
 
 import waypost
+from waypost._base.net.free_ports import free_ports
+from waypost._base.net.host_port import split_host_port
+from waypost._base.os.rng import random
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen
 from waypost._cli.ui import PageServer, RegistryHttp
-from waypost._net.free_ports import free_ports
-from waypost._net.host_port import split_host_port
-from waypost._os.rng import random
 from waypost.errors import WaypostError
 
 AWAY_S: Final = 10.0

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
-from waypost._os.threads import run_in_thread
+from waypost._base.os.threads import run_in_thread
 
 READY_S_MAX: Final = 45.0
 """The startup timeout for a process.

@@ -12,6 +12,7 @@ from typing import Final
 
 import httpx2
 
+from waypost._base.net.free_ports import free_ports
 from waypost._cli.demo.processes import (
     WAIT_S_MAX,
     DemoFailure,
@@ -26,7 +27,6 @@ from waypost._cli.demo.traffic import Sample, Traffic
 from waypost._client.connect import connect
 from waypost._client.consumer.service_handle import Service
 from waypost._client.registry import Registry
-from waypost._net.free_ports import free_ports
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"

@@ -14,8 +14,8 @@ from typing import Final
 import httpx2
 import msgspec
 
+from waypost._base.net.host_port import join_host_port
 from waypost._client.consumer.service_handle import Service
-from waypost._net.host_port import join_host_port
 from waypost.errors import WaypostError
 
 WORKERS: Final = 4

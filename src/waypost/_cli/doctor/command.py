@@ -17,6 +17,19 @@ from typing import Any, Final, NamedTuple
 import click
 import msgspec
 
+from waypost._base.connection_files import ADDRESS_VARIABLE
+from waypost._base.net.operator_socket import (
+    find_operator_connection_string,
+    operator_connection_string,
+)
+from waypost._base.os.terminal import sentence, warn
+from waypost._base.protocol.access.addresses import Address, parse_addresses
+from waypost._base.protocol.access.connection_string import (
+    ConnectionString,
+    parse_connection_string,
+)
+from waypost._base.protocol.exact_version import exact_version
+from waypost._base.protocol.native import wire
 from waypost._cli import exits, output
 from waypost._cli.doctor.findings import Finding
 from waypost._cli.doctor.machine import check_clock, check_data, check_disk, check_files
@@ -26,16 +39,6 @@ from waypost._cli.secret_output import require_writable
 from waypost._client.admin import CONNECT_S
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.settings.extras import require_server
-from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._net.operator_socket import (
-    find_operator_connection_string,
-    operator_connection_string,
-)
-from waypost._os.terminal import sentence, warn
-from waypost._protocol.access.addresses import Address, parse_addresses
-from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native import wire
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import Denied, TimedOut, Unauthenticated, WaypostError
 

@@ -10,10 +10,10 @@ import time
 from pathlib import Path
 from typing import Final
 
+from waypost._base.os.files import open_file, sync_file, write_at
+from waypost._base.os.terminal import sentence
 from waypost._cli import output
 from waypost._cli.doctor.findings import Finding
-from waypost._os.files import open_file, sync_file, write_at
-from waypost._os.terminal import sentence
 from waypost.errors import CorruptData, WaypostError
 lazy from waypost._server.cluster.inspection import inspect_directory
 

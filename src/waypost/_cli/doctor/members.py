@@ -13,18 +13,18 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.net.host_names import server_names, try_each
+from waypost._base.protocol.access.addresses import Address, parse_addresses
+from waypost._base.protocol.access.connection_string import ConnectionString, add_advice
+from waypost._base.protocol.access.credentials import WARN_OF_END_MS
+from waypost._base.protocol.durations import format_time_left
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState
+from waypost._base.protocol.native.wire import NodeStatus
+from waypost._base.protocol.problems import CLOCK_POOR_S, NodeProblem
 from waypost._cli.doctor.findings import Finding, State
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
-from waypost._decoding import UNDECODABLE
-from waypost._net.host_names import server_names, try_each
-from waypost._protocol.access.addresses import Address, parse_addresses
-from waypost._protocol.access.connection_string import ConnectionString, add_advice
-from waypost._protocol.access.credentials import WARN_OF_END_MS
-from waypost._protocol.durations import format_time_left
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
-from waypost._protocol.native.wire import NodeStatus
-from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem
 from waypost.errors import Unauthenticated, WaypostError
 
 TIMEOUT_S: Final = 2.0

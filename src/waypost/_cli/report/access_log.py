@@ -15,16 +15,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.reports.attempts import (
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.reports.attempts import (
     ATTEMPTS_PER_REPORT_MAX,
     LATENCY_MS_MAX,
     NAME_CHARS_MAX,
     Attempt,
     AttemptReport,
 )
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
-from waypost._protocol.reports.traffic import bucket_of, upper_bound_s
+from waypost._base.protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT, UNKNOWN
+from waypost._base.protocol.reports.traffic import bucket_of, upper_bound_s
 from waypost.errors import Invalid
 from waypost.model import validate_service
 

@@ -3,7 +3,7 @@
 Two hidden options are for the systemd units of a deployed application:
 
 - ``--confirmation`` names the file that a deploy writes when it accepts the program's version. See
-  ``waypost._supervisor.standing``.
+  ``waypost._apps.supervisor.standing``.
 - ``--one-off`` runs a command of ``waypost exec`` with the program's variables and upstreams.
 """
 
@@ -20,22 +20,22 @@ lazy import asyncio
 import click
 from msgspec.structs import replace
 
-from waypost._application.options import OptionValues, for_program_in_file, value_of
+from waypost._apps.file.options import OptionValues, for_program_in_file, value_of
 from waypost._cli.options import GroupedCommand, address_option, json_option, namespace_option
 from waypost._cli.run.launch import prepare_launch, variables_from_file, variables_from_options
 from waypost._cli.run.process import Invocation, run_program
 from waypost._cli.run_options import HELP_GROUPS, given_flags, program_options, validated_flags
 from waypost.errors import Invalid
-lazy from waypost._application import environments
-lazy from waypost._application.files import read_program
-lazy from waypost._application.local_programs import LocalProgram, on_this_machine, port_in_table
-lazy from waypost._application.programs import FileProgram
+lazy from waypost._apps.file import environments
+lazy from waypost._apps.file.files import read_program
+lazy from waypost._apps.file.local_programs import LocalProgram, on_this_machine, port_in_table
+lazy from waypost._apps.file.programs import FileProgram
+lazy from waypost._apps.supervisor.runs import Recorder
+lazy from waypost._apps.supervisor.standing import may_start
+lazy from waypost._apps.supervisor.supervisor import check_in_child
+lazy from waypost._base.net.free_ports import free_ports
 lazy from waypost._cli.run.one_off import Surroundings, is_offered_by_replica, run_one_off
 lazy from waypost._client.settings.namespace import chosen_namespace
-lazy from waypost._net.free_ports import free_ports
-lazy from waypost._supervisor.runs import Recorder
-lazy from waypost._supervisor.standing import may_start
-lazy from waypost._supervisor.supervisor import check_in_child
 
 
 class _CommandWithProgram(GroupedCommand):

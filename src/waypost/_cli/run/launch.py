@@ -19,10 +19,22 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from waypost._application.private_ports import take_proxy_ports
-from waypost._application.upstreams import refuse_leaving_namespace
+from waypost._apps.file.private_ports import take_proxy_ports
+from waypost._apps.file.upstreams import refuse_leaving_namespace
+from waypost._apps.proxy.outbound.upstreams import (
+    Upstream,
+    loopback_exemptions,
+    open_fixed,
+    open_in_pair,
+    open_in_variable,
+)
+from waypost._base.connection_files import ADDRESS_VARIABLE, in_private_file
+from waypost._base.os.files import create_directory
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.connection_string import may_have_token
 from waypost._cli.options import is_given
 from waypost._cli.proxy import announcement
+from waypost._client.lifecycle.channel import CHANNEL_VARIABLE
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
     NAMESPACE_VARIABLE,
@@ -31,20 +43,8 @@ from waypost._client.settings.variables import (
     VERSION_VARIABLE,
     ZONE_VARIABLE,
 )
-from waypost._connection_files import ADDRESS_VARIABLE, in_private_file
-from waypost._lifecycle.channel import CHANNEL_VARIABLE
-from waypost._os.files import create_directory
-from waypost._os.terminal import warn
-from waypost._protocol.access.connection_string import may_have_token
-from waypost._proxy.outbound.upstreams import (
-    Upstream,
-    loopback_exemptions,
-    open_fixed,
-    open_in_pair,
-    open_in_variable,
-)
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
-lazy from waypost._application.local_programs import LocalProgram
+lazy from waypost._apps.file.local_programs import LocalProgram
 
 _VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 """These settings are passed as variables, so that they also apply to the program's own clients."""

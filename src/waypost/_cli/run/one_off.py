@@ -8,16 +8,16 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from waypost._apps.deploy.connection import Connection
+from waypost._apps.deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
+from waypost._apps.deploy.operate.one_off_process import OneOffProcess
+from waypost._apps.proxy.outbound.upstreams import Upstream
+from waypost._apps.supervisor.child import NOT_EXECUTABLE, NOT_FOUND
+from waypost._base.os.executables import fault_of
 from waypost._cli import exits
 from waypost._cli.proxy import serving
 from waypost._cli.stderr_log import log_warnings
-from waypost._deploy.connection import Connection
-from waypost._deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
-from waypost._deploy.operate.one_off_process import OneOffProcess
-from waypost._lifecycle.sockets import loopback_users
-from waypost._os.executables import fault_of
-from waypost._proxy.outbound.upstreams import Upstream
-from waypost._supervisor.child import NOT_EXECUTABLE, NOT_FOUND
+from waypost._client.lifecycle.sockets import loopback_users
 from waypost.errors import Rejected, WaypostError
 
 

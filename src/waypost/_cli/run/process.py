@@ -28,7 +28,8 @@ from typing import Any, NamedTuple
 lazy import asyncio
 lazy from concurrent.futures import Future
 
-from waypost._application.options import for_program_in_file, value_of
+from waypost._apps.file.options import for_program_in_file, value_of
+from waypost._apps.supervisor.supervisor import die_of, fork_supervisor
 from waypost._cli.options import is_given
 from waypost._cli.proxy import access_log_variables, serving
 from waypost._cli.run.launch import (
@@ -38,19 +39,14 @@ from waypost._cli.run.launch import (
     variables_from_options,
 )
 from waypost._cli.run.register import settings_of
+from waypost._client.lifecycle import channel
+from waypost._client.lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
+from waypost._client.lifecycle.sockets import open_ready_port
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import READY_PORT_VARIABLE
-from waypost._lifecycle import channel
-from waypost._lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
-from waypost._lifecycle.sockets import open_ready_port
-from waypost._supervisor.supervisor import die_of, fork_supervisor
 from waypost.integrations._instrument.program import RUN_VARIABLE
-lazy from waypost._application.local_programs import LocalProgram, port_in_table
-lazy from waypost._cli.run.provider import RunCommand
-lazy from waypost._cli.stderr_log import log_events, log_warnings
-lazy from waypost._lifecycle.claim import Claim
-lazy from waypost._protocol.native.standing import FailedStart
-lazy from waypost._supervisor.child import (
+lazy from waypost._apps.file.local_programs import LocalProgram, port_in_table
+lazy from waypost._apps.supervisor.child import (
     DESCENDANTS_S,
     Program,
     Start,
@@ -59,10 +55,14 @@ lazy from waypost._supervisor.child import (
     report_failed_start,
     unguarded,
 )
-lazy from waypost._supervisor.mtls import ProtectedServer
-lazy from waypost._supervisor.program_server import ProgramServer
-lazy from waypost._supervisor.runs import Recorder, seconds_until_next_run
-lazy from waypost._supervisor.standing import StandingGuard, lost_paths, send_failed_start
+lazy from waypost._apps.supervisor.mtls import ProtectedServer
+lazy from waypost._apps.supervisor.program_server import ProgramServer
+lazy from waypost._apps.supervisor.runs import Recorder, seconds_until_next_run
+lazy from waypost._apps.supervisor.standing import StandingGuard, lost_paths, send_failed_start
+lazy from waypost._base.protocol.native.standing import FailedStart
+lazy from waypost._cli.run.provider import RunCommand
+lazy from waypost._cli.stderr_log import log_events, log_warnings
+lazy from waypost._client.lifecycle.claim import Claim
 
 # The ended program, the error that kept it from starting, or an exit code to use instead.
 type _Outcome = Program | OSError | int
@@ -127,7 +127,7 @@ def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int
     """Replace this process with the program. Return an exit code on Windows or after an error."""
     try:
         if sys.platform == "win32":
-            from waypost._supervisor.windows import run_in_foreground
+            from waypost._apps.supervisor.windows import run_in_foreground
 
             return run_in_foreground(command, env)
 
@@ -222,7 +222,7 @@ def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.s
         Windows cannot fork, so the program starts there only when that function is called.
     """
     if sys.platform == "win32":
-        from waypost._supervisor.windows import start_program
+        from waypost._apps.supervisor.windows import start_program
 
         # Daemons exist only on Unix, so the check is not used.
         return lambda _daemon_check: start_program(launch.command, launch.env, launch.directory)

@@ -15,21 +15,21 @@ from typing import Final
 import click
 import msgspec
 
+from waypost._apps.supervisor import child
+from waypost._apps.supervisor.address_finder import accepts
+from waypost._apps.supervisor.program_server import ProgramServer
+from waypost._base.net.host_port import join_host_port
+from waypost._base.os import signals
+from waypost._base.os.systemd import notify_systemd
+from waypost._base.os.terminal import visible, warn
+from waypost._base.protocol.native.provider_wire import Drained
 from waypost._cli import exits, output
 from waypost._cli.options import is_json_chosen
 from waypost._cli.stderr_log import log_events
-from waypost._lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Lifecycle
-from waypost._lifecycle.server import Events, Server, announcement
-from waypost._lifecycle.settings import LOOK_S, WARN_S, InstanceSettings
-from waypost._lifecycle.sockets import Listening
-from waypost._net.host_port import join_host_port
-from waypost._os import signals
-from waypost._os.systemd import notify_systemd
-from waypost._os.terminal import visible, warn
-from waypost._protocol.native.provider_wire import Drained
-from waypost._supervisor import child
-from waypost._supervisor.address_finder import accepts
-from waypost._supervisor.program_server import ProgramServer
+from waypost._client.lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Lifecycle
+from waypost._client.lifecycle.server import Events, Server, announcement
+from waypost._client.lifecycle.settings import LOOK_S, WARN_S, InstanceSettings
+from waypost._client.lifecycle.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.model import Instance
 

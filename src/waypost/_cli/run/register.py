@@ -5,16 +5,16 @@ from typing import Any
 
 import click
 
-from waypost._application.options import instance_options, validate_settings
+from waypost._apps.file.options import instance_options, validate_settings
+from waypost._base.os.concealed import conceal, reveal
+from waypost._base.protocol.access.connection_string import is_static, parse_connection_string
 from waypost._cli.options import address_option, is_given, json_option, namespace_option
 from waypost._cli.run_options import program_options, validated_flags
-from waypost._lifecycle.settings import InstanceSettings, given, read_variables
-from waypost._os.concealed import conceal, reveal
-from waypost._protocol.access.connection_string import is_static, parse_connection_string
+from waypost._client.lifecycle.settings import InstanceSettings, given, read_variables
 lazy from waypost._cli.client_commands import run
 lazy from waypost._cli.run.provider import RegisterCommand
 lazy from waypost._cli.stderr_log import log_warnings
-lazy from waypost._lifecycle.sockets import open_ready_port
+lazy from waypost._client.lifecycle.sockets import open_ready_port
 
 
 @click.command()

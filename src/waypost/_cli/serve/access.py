@@ -11,16 +11,16 @@ from typing import Any
 
 import click
 
-from waypost._net.ip import is_loopback
-from waypost._net.operator_socket import HAS_OPERATOR_SOCKET
-from waypost._protocol.access.connection_string import (
+from waypost._base.net.ip import is_loopback
+from waypost._base.net.operator_socket import HAS_OPERATOR_SOCKET
+from waypost._base.protocol.access.connection_string import (
     ConnectionString,
     connection_text,
     parse_connection_string,
 )
-from waypost._protocol.access.credentials import INVITE_PREFIX
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.native.commands import Command, PutInvite
+from waypost._base.protocol.access.credentials import INVITE_PREFIX
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.native.commands import Command, PutInvite
 from waypost._server.app import Server
 from waypost._server.cluster.data_directory import member_identity
 from waypost._server.config import NATIVE_PORT

@@ -26,7 +26,15 @@ from typing import Any, Final
 
 import click
 
-from waypost import _extensions
+from waypost._base import extensions
+from waypost._base.net.event_loop import new_event_loop
+from waypost._base.net.host_port import join_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.os import signals
+from waypost._base.os.open_files import raise_files_max
+from waypost._base.os.systemd import notify_systemd
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.member_names import is_member_name
 from waypost._cli import exits
 from waypost._cli.etcd_options import ETCD_OPTIONS, etcd_settings
 from waypost._cli.options import PORT, Word, duration, is_given, with_options
@@ -41,14 +49,6 @@ from waypost._cli.serve.options import (
 from waypost._cli.serve.state_folder import default_data_dir, in_memory_hint, is_about_stored_data
 from waypost._cli.stderr_log import log_to_stderr, write_now
 from waypost._consensus.storage.disk import NO_ROOM
-from waypost._net.event_loop import new_event_loop
-from waypost._net.host_port import join_host_port
-from waypost._net.ip import is_loopback
-from waypost._os import signals
-from waypost._os.open_files import raise_files_max
-from waypost._os.systemd import notify_systemd
-from waypost._os.terminal import warn
-from waypost._protocol.member_names import is_member_name
 from waypost._server.app import Server
 from waypost._server.cluster.data_directory import check_data_files, member_identity
 from waypost._server.cluster.node_config import DEFAULT_NAME, NodeConfig
@@ -528,7 +528,7 @@ async def _print_ready(server: Server, data_dir: str) -> None:
 
 def _describe_api(name: str, addresses: dict[str, str]) -> str:
     """Return the addresses of an extension's own ports and its path, followed by its title."""
-    extension = _extensions.apis()[name]
+    extension = extensions.apis()[name]
     places = [addresses.get(name), addresses.get(f"{name}_tls")]
     if extension.path:
         places.append(f"/{extension.path}")

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import click
 
+from waypost._base.user_files import read_user_file
 from waypost._cli.options import GroupedCommand
 from waypost._cli.unknown_variables import warn_of_unknown_variables
-from waypost._user_files import read_user_file
 from waypost.errors import did_you_mean
-lazy from waypost._application.toml_parser import parse_toml
+lazy from waypost._apps.file.toml_parser import parse_toml
 lazy from waypost._cli.serve.install import install
 
 _PREFIX: Final = "WAYPOST_SERVE_"

@@ -25,26 +25,26 @@ from typing import Any, Final
 import click
 
 import waypost
-from waypost._application.toml_parser import parse_toml
+from waypost._apps.deploy import needrestart, reserved_ports
+from waypost._apps.deploy import systemd_host as host
+from waypost._apps.file.toml_parser import parse_toml
+from waypost._base.net.host_port import split_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.net.operator_socket import USUAL_DATA_DIR, operator_connection_string
+from waypost._base.os.files import create_directory
+from waypost._base.protocol.access.connection_string import connection_text
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.member_names import is_member_name
+from waypost._base.protocol.native.admin_wire import AccessRequest, ClusterRequest, ClusterState
+from waypost._base.user_files import read_user_file
 from waypost._cli import exits
 from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
 from waypost._cli.serve.access import must_be_secured, read_join
 from waypost._client.admin import request_access, request_cluster
-from waypost._deploy import needrestart, reserved_ports
-from waypost._deploy import systemd_host as host
-from waypost._lifecycle.sockets import listeners_of
-from waypost._net.host_port import split_host_port
-from waypost._net.ip import is_loopback
-from waypost._net.operator_socket import USUAL_DATA_DIR, operator_connection_string
-from waypost._os.files import create_directory
-from waypost._protocol.access.connection_string import connection_text
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.member_names import is_member_name
-from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest, ClusterState
+from waypost._client.lifecycle.sockets import listeners_of
 from waypost._server.cluster.data_directory import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
-from waypost._user_files import read_user_file
 from waypost.errors import Rejected, WaypostError
 
 UNIT: Final = "waypost.service"

@@ -10,12 +10,12 @@ from typing import Any, Final
 
 import click
 
-from waypost import _extensions
+from waypost._base import extensions
+from waypost._base.net.host_port import parse_host_port
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.calls.service_hosts import DOMAINS
 from waypost._cli.option_rules import Needs, with_rules
 from waypost._cli.options import PORT, TLS_PORT, GroupedCommand
-from waypost._net.host_port import parse_host_port
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.calls.service_hosts import DOMAINS
 from waypost._server.api.dns.settings import TTL_S_MAX, DnsSettings
 from waypost._server.config import NATIVE_PORT, OPTIONAL_APIS
 from waypost._server.registry.auth.limits import Limits
@@ -49,13 +49,13 @@ def _with(text: str) -> set[str]:
     names = set(_names(text))
     if always := sorted(names.intersection(OPTIONAL_APIS)):
         raise click.BadParameter(f"{always[0]!r} is enabled by default. Remove it from --with.")
-    return _known_apis(names, _extensions.apis())
+    return _known_apis(names, extensions.apis())
 
 
 def _without(text: str) -> set[str]:
     """Parse ``--without``, which names built-in APIs. They are enabled by default."""
     names = set(_names(text))
-    if never := sorted(names.intersection(_extensions.apis())):
+    if never := sorted(names.intersection(extensions.apis())):
         raise click.BadParameter(
             f"{never[0]!r} is disabled unless --with names it. Remove it from --without."
         )
@@ -226,7 +226,7 @@ API_OPTIONS: Final = (
         default="",
         metavar="API[,API]",
         help="Also serve these APIs, for the clients of other registries. Choose from "
-        f"{', '.join(_extensions.apis())}.",
+        f"{', '.join(extensions.apis())}.",
     ),
     click.option(
         "--without",
@@ -317,8 +317,8 @@ _HELP_GROUPS: Final = {
 }
 """The options under each heading of the help. The everyday options have none, and come first."""
 _EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
-    name: _extensions.load(name, api.options)
-    for name, api in _extensions.apis().items()
+    name: extensions.load(name, api.options)
+    for name, api in extensions.apis().items()
     if api.options
 }
 """The options that each extension adds to ``serve``, by the name of its API."""
@@ -334,7 +334,7 @@ def with_extensions(command: click.Command) -> click.Command:
     for name, options in _EXTENSION_OPTIONS.items():
         command.params += options
         flags = " ".join(option.opts[-1] for option in options)
-        groups[f"The {_extensions.apis()[name].title} API"] = flags
+        groups[f"The {extensions.apis()[name].title} API"] = flags
         rules.append(Needs(flags, f"--with={name}"))
 
     # A certificate is useless without a TLS port. Either an option sets one, or --host or --cluster

@@ -7,10 +7,10 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from waypost._net.ip import is_loopback
-from waypost._os.files import create_directory
-from waypost._os.terminal import warn
-from waypost._protocol.member_names import validate_member_name
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.files import create_directory
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.member_names import validate_member_name
 from waypost._server.cluster.data_directory import IDENTITY, member_identity
 from waypost._server.cluster.node_config import DEFAULT_NAME
 from waypost.errors import CorruptData, Invalid, StorageFailed

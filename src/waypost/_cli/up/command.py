@@ -18,11 +18,17 @@ from typing import Final
 
 import click
 
-from waypost._application.excerpts import excerpt_of
-from waypost._application.files import DEFAULT_FILE, read_configuration
-from waypost._application.local_programs import outside_addresses, replaceable_variables
-from waypost._application.program_checks import is_in_use
-from waypost._application.programs import FileProgram
+from waypost._apps.file.excerpts import excerpt_of
+from waypost._apps.file.files import DEFAULT_FILE, read_configuration
+from waypost._apps.file.local_programs import outside_addresses, replaceable_variables
+from waypost._apps.file.program_checks import is_in_use
+from waypost._apps.file.programs import FileProgram
+from waypost._base.net.free_ports import free_ports
+from waypost._base.net.host_port import join_host_port
+from waypost._base.os import signals
+from waypost._base.os.supervision import END_S_MAX
+from waypost._base.os.terminal import visible, warn
+from waypost._base.protocol.access.mutual_tls import has_mutual_tls
 from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.output import echo
@@ -33,12 +39,6 @@ from waypost._cli.up.plan import DEVELOPER, Selection
 from waypost._cli.up.replicas import Replica, say
 from waypost._cli.up.workspace import Workspace
 from waypost._client.settings import variables
-from waypost._net.free_ports import free_ports
-from waypost._net.host_port import join_host_port
-from waypost._os import signals
-from waypost._os.supervision import END_S_MAX
-from waypost._os.terminal import visible, warn
-from waypost._protocol.access.mutual_tls import has_mutual_tls
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
 lazy from waypost._cli.up.registry import LocalRegistry

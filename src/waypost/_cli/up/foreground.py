@@ -21,15 +21,15 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from waypost._application import variables
-from waypost._application.entries import line_text
-from waypost._application.local_programs import on_this_machine
-from waypost._application.programs import FileProgram, program_of
-from waypost._application.tables import JobTable
+from waypost._apps.file import variables
+from waypost._apps.file.entries import line_text
+from waypost._apps.file.local_programs import on_this_machine
+from waypost._apps.file.programs import FileProgram, program_of
+from waypost._apps.file.tables import JobTable
+from waypost._base.os.executables import fault_of
 from waypost._cli.up.plan import DEVELOPER
 from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
-from waypost._os.executables import fault_of
 from waypost.errors import Invalid
 
 

@@ -5,12 +5,12 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from waypost._application import order, program_checks
-from waypost._application.files import Configuration
-from waypost._application.local_programs import LocalProgram, outside_addresses
-from waypost._application.order import callees_of, followed_services
-from waypost._application.programs import FileProgram
-from waypost._os.terminal import warn
+from waypost._apps.file import order, program_checks
+from waypost._apps.file.files import Configuration
+from waypost._apps.file.local_programs import LocalProgram, outside_addresses
+from waypost._apps.file.order import callees_of, followed_services
+from waypost._apps.file.programs import FileProgram
+from waypost._base.os.terminal import warn
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 

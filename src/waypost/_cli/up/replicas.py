@@ -14,12 +14,12 @@ from typing import Final
 
 import click
 
-from waypost._application.excerpts import SEARCHED_LINES
-from waypost._application.local_programs import LocalProgram
+from waypost._apps.file.excerpts import SEARCHED_LINES
+from waypost._apps.file.local_programs import LocalProgram
+from waypost._base.os import signals
 from waypost._cli.up.program_output import ProgramOutput
 from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
-from waypost._os import signals
 
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
 """On a terminal, a program such as git would start a pager, which waits for a key forever."""

@@ -24,20 +24,20 @@ from typing import Final, NoReturn
 
 import msgspec
 
+from waypost._base.os.supervision import status_of
 from waypost._cli.main import main
-from waypost._os.supervision import status_of
 
 SHARED_MODULES: Final = (
-    "waypost._application.environments",
-    "waypost._calls.balancer",
+    "waypost._apps.file.environments",
+    "waypost._client.calls.balancer",
     "waypost._cli.stderr_log",
-    "waypost._supervisor.child",
+    "waypost._apps.supervisor.child",
     "waypost._cli.run.command",
-    "waypost._supervisor.mtls",
+    "waypost._apps.supervisor.mtls",
     "waypost._cli.run.provider",
-    "waypost._supervisor.runs",
+    "waypost._apps.supervisor.runs",
     "waypost._client.consumer.certificate",
-    "waypost._proxy.server",
+    "waypost._apps.proxy.server",
     "cryptography.hazmat.backends.openssl.backend",
     "ctypes",
     "encodings.idna",

@@ -15,10 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn, Self
 
-from waypost._os.supervision import END_S_MAX
+from waypost._base.os.supervision import END_S_MAX
 
 if sys.platform == "win32":
-    lazy from waypost._supervisor.windows import end_descendants_at_exit
+    lazy from waypost._apps.supervisor.windows import end_descendants_at_exit
 
 
 class Workspace:

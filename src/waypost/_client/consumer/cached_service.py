@@ -14,11 +14,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._base.protocol.routing.offers import serving
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer.suspects import Target
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.routing.offers import serving
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import AS_OF_KEY, Record, Revision, ServiceName, is_resolvable
 
 STALE_MS: Final = 2_000

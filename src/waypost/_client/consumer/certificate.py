@@ -22,20 +22,20 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.net.tls import mutual_context
+from waypost._base.os.cache_files import open_cache_file, replace_cache_file
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.tasks import start_task, wait_for_event
+from waypost._base.protocol.access import mutual_tls
+from waypost._base.protocol.access.certificates import generate_key, key_pem, signing_request
+from waypost._base.protocol.access.mutual_tls import LIFETIME_S, OVERDUE_S, RENEW_S
+from waypost._base.protocol.native import wire
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.consumer.spares import Spares
 from waypost._client.link.channel import Channel
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost._client.settings.options import ConnectOptions
-from waypost._decoding import UNDECODABLE
-from waypost._net.tls import mutual_context
-from waypost._os.cache_files import open_cache_file, replace_cache_file
-from waypost._os.safe_logging import SafeLogger
-from waypost._os.tasks import start_task, wait_for_event
-from waypost._protocol.access import mutual_tls
-from waypost._protocol.access.certificates import generate_key, key_pem, signing_request
-from waypost._protocol.access.mutual_tls import LIFETIME_S, OVERDUE_S, RENEW_S
-from waypost._protocol.native import wire
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import ServiceName
 

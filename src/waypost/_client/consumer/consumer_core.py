@@ -15,8 +15,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from waypost._balance.policy import PolicyFunction
-from waypost._balance.policy_names import validate_policy
+from waypost._base.os.client_thread import ClientLoop, has_closed, on_client_loop, open_client
+from waypost._base.os.rng import random
+from waypost._base.protocol.access.connection_string import parse_static
+from waypost._base.protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
+from waypost._client.balance.policy import PolicyFunction
+from waypost._client.balance.policy_names import validate_policy
 from waypost._client.consumer.live_views import LiveViews
 from waypost._client.consumer.pauses import PauseDetector
 from waypost._client.consumer.service import LiveService, connections_to_drained
@@ -29,10 +33,6 @@ from waypost._client.settings.arguments import query_of
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost._client.settings.options import ConnectOptions
 from waypost._client.settings.variables import ZONE_VARIABLE
-from waypost._os.client_thread import ClientLoop, has_closed, on_client_loop, open_client
-from waypost._os.rng import random
-from waypost._protocol.access.connection_string import parse_static
-from waypost._protocol.calls.call_settings import DEFAULT_POLICY, PolicyName
 from waypost.errors import Unavailable
 from waypost.model import ServiceName, validate_service
 lazy from waypost._client.consumer.certificate import CertificateKeeper, CredentialCache

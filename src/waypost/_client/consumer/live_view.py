@@ -12,17 +12,17 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._balance.explanation import Choice
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.unconfirmed import HOLD_MAX_S, is_unconfirmed
+from waypost._client.balance.explanation import Choice
 from waypost._client.consumer.cached_service import CachedService, as_of_ms_of, outranks_backup
 from waypost._client.consumer.subscribers import RefreshScheduler, ViewSubscribers
 from waypost._client.consumer.suspects import Suspects
 from waypost._client.consumer.view import FROM_WATCH, HOLD_S, View
 from waypost._client.consumer.view_context import ViewContext
 from waypost._client.link.cached_lookups import connect_promptly, unless_silent
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.routing.unconfirmed import HOLD_MAX_S, is_unconfirmed
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, is_resolvable
 

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._base.os.safe_logging import SafeLogger
 from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.consumer.view_context import POLL, NodeProgress, ViewContext
@@ -16,7 +17,6 @@ from waypost._client.consumer.view_watch import ViewWatch
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.namespace import DefaultNamespace
-from waypost._os.safe_logging import SafeLogger
 from waypost.model import Revision, ServiceName
 
 log = SafeLogger("waypost.client")

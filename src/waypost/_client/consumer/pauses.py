@@ -24,11 +24,11 @@ from math import inf
 from time import time
 from typing import Final
 
+from waypost._base.os.client_thread import ClientLoop
+from waypost._base.os.tasks import start_task
 from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.live_views import LiveViews
 from waypost._client.link.channel import Channel
-from waypost._os.client_thread import ClientLoop
-from waypost._os.tasks import start_task
 from waypost.errors import Unavailable, WaypostError
 
 DEAD_AFTER_S: Final = 0.3

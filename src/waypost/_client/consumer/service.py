@@ -15,27 +15,27 @@ from weakref import WeakSet
 
 import msgspec
 
-from waypost._balance.affinity import AffinityKey, CallerKey
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._balance.policy import PolicyFunction
-from waypost._balance.policy_names import validate_keyed
-from waypost._balance.pool import ServicePool
+from waypost._base.os.client_thread import ClientLoop, on_client_loop
+from waypost._base.os.counter_lock import counter_lock
+from waypost._base.os.safe_logging import SafeLogger, never_raises, report_fault
+from waypost._base.os.threads import OsLock
+from waypost._base.protocol.access.mutual_tls import has_mutual_tls
+from waypost._base.protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY, PolicyName
+from waypost._base.protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
+from waypost._base.protocol.reports.tally import CallResult, PagePart
+from waypost._base.protocol.reports.traffic import PATIENCE_S
+from waypost._base.protocol.routing.offers import serving
+from waypost._base.protocol.routing.queries import matching, select
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.balance.affinity import AffinityKey, CallerKey
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.balance.policy import PolicyFunction
+from waypost._client.balance.policy_names import validate_keyed
+from waypost._client.balance.pool import ServicePool
 from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.pauses import Freshness, PauseDetector
 from waypost._client.consumer.traffic import ServiceTraffic, TrafficReporter
-from waypost._os.client_thread import ClientLoop, on_client_loop
-from waypost._os.counter_lock import counter_lock
-from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
-from waypost._os.threads import OsLock
-from waypost._protocol.access.mutual_tls import has_mutual_tls
-from waypost._protocol.calls.call_settings import CALLER_KEY, DEFAULT_POLICY, PolicyName
-from waypost._protocol.reports.statuses import CANCELED, EXCEPTION, RESET, TIMEOUT
-from waypost._protocol.reports.tally import CallResult, PagePart
-from waypost._protocol.reports.traffic import PATIENCE_S
-from waypost._protocol.routing.offers import serving
-from waypost._protocol.routing.queries import matching, select
-from waypost._protocol.routing.rules import RoutingRule
 from waypost.errors import NoInstance, Unavailable
 from waypost.model import Change, Instance, Query, Record, ServiceName
 lazy from waypost._client.consumer.certificate import Certificate, CertificateKeeper

@@ -29,14 +29,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.cache_files import open_cache_file, replace_cache_file, temporary_directory
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.threads import run_in_thread
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.consumer.cached_service import CachedService, successor, with_routing_of
 from waypost._client.settings.namespace import RememberedNames
-from waypost._decoding import UNDECODABLE
-from waypost._os.cache_files import open_cache_file, replace_cache_file, temporary_directory
-from waypost._os.safe_logging import SafeLogger
-from waypost._os.threads import run_in_thread
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import (
     Instance,
     Record,

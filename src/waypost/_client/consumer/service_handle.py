@@ -6,10 +6,10 @@ counted and timed, and the load-balancing policy learns from their outcomes.
 
 from types import TracebackType
 
-from waypost._balance.affinity import AffinityKey
-from waypost._balance.policy import PolicyFunction
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._client.balance.affinity import AffinityKey
+from waypost._client.balance.policy import PolicyFunction
 from waypost._client.consumer.service import LiveService, StartedCall
-from waypost._protocol.calls.call_settings import PolicyName
 from waypost.model import Instance, Record, Revision, ServiceName, Source
 
 

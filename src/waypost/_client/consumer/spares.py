@@ -1,10 +1,10 @@
 """Lets HTTP libraries reuse a TLS connection to an inbound proxy, as outbound proxies do.
 
 A call without a session opens a connection, and so does every POST of a ``ServiceConsumer``. Here,
-such a connection is a use of a TLS connection, as ``_net/reusable_tls.py`` describes. That saves
-the handshake and nothing else: the inbound proxy admits each use, and opens a new connection to its
-program for it. The request is sent only after the proxy has confirmed both, so a TLS spare that
-turns out to be dead loses no request.
+such a connection is a use of a TLS connection, as ``_base/net/reusable_tls.py`` describes. That
+saves the handshake and nothing else: the inbound proxy admits each use, and opens a new connection
+to its program for it. The request is sent only after the proxy has confirmed both, so a TLS spare
+that turns out to be dead loses no request.
 """
 
 import asyncio
@@ -21,9 +21,9 @@ from time import monotonic, time
 from typing import Any, Final
 from weakref import WeakSet
 
-from waypost._net.reusable_tls import BEGIN_FRAME, END_FRAME, HEADER
-from waypost._os.forks import after_fork
-from waypost._protocol.access.mutual_tls import ACCEPTED, HTTP1, REUSE_S, SPARE_S, SPARES_MAX
+from waypost._base.net.reusable_tls import BEGIN_FRAME, END_FRAME, HEADER
+from waypost._base.os.forks import after_fork
+from waypost._base.protocol.access.mutual_tls import ACCEPTED, HTTP1, REUSE_S, SPARE_S, SPARES_MAX
 
 _ACCEPTED_LINE: Final = ACCEPTED + b"\n"
 RECORD_BYTES: Final = 16 << 10

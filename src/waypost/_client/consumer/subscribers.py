@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 from weakref import WeakSet
 
+from waypost._base.protocol.routing.roles import Roles
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.consumer.view import Key, View, diff
-from waypost._protocol.routing.roles import Roles
-from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import Change, Record, Role, ServiceName, WatchEvent
 
 THROTTLE_FACTOR: Final = 10

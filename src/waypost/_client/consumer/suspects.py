@@ -26,11 +26,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._base.net.host_names import HostNames, connect_to_any
+from waypost._base.os.safe_logging import SafeLogger, never_raises
+from waypost._base.os.tasks import start_task
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer.view import View
-from waypost._net.host_names import HostNames, connect_to_any
-from waypost._os.safe_logging import SafeLogger, never_raises
-from waypost._os.tasks import start_task
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import NO_PORT, Change, Instance, InstanceId, Record, Silence, is_resolvable
 
 Target = tuple[InstanceId, str, int]
@@ -382,8 +382,8 @@ class Suspects:
         await asyncio.sleep(PROBE_S)  # A probe without a test sleeps too, to drive ``_expire``.
         self._end_probe(target)
 
-    # ``start_task`` restarts a task that raises. A probe that has left ``_probes`` could no longer
-    # be canceled, so it must not raise.
+    # ``start_task`` restarts a task that raises. A probe that has left ``_client.probes`` could no
+    # longer be canceled, so it must not raise.
     @never_raises
     def _end_probe(self, target: Target) -> None:
         del self._probes[target]

@@ -40,17 +40,12 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from waypost._balance.outcome import Outcome
-from waypost._client.consumer.consumer_name import own_name
-from waypost._client.consumer.live_view import LiveView
-from waypost._client.link.channel import Channel
-from waypost._client.settings.namespace import DefaultNamespace
-from waypost._os.client_thread import ClientLoop
-from waypost._os.counter_lock import counter_lock
-from waypost._os.safe_logging import SafeLogger, never_raises, report_fault
-from waypost._os.threads import unpatched
-from waypost._protocol.native import wire
-from waypost._protocol.reports.attempt_keys import (
+from waypost._base.os.client_thread import ClientLoop
+from waypost._base.os.counter_lock import counter_lock
+from waypost._base.os.safe_logging import SafeLogger, never_raises, report_fault
+from waypost._base.os.threads import unpatched
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.reports.attempt_keys import (
     FAILED,
     LONG_POLL,
     OVERDUE,
@@ -61,17 +56,22 @@ from waypost._protocol.reports.attempt_keys import (
     bucket_for,
     long_poll_status,
 )
-from waypost._protocol.reports.routes import route_of
-from waypost._protocol.reports.statuses import CANCELED
-from waypost._protocol.reports.tally import CallResult, PagePart, Tally, is_early
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.reports.routes import route_of
+from waypost._base.protocol.reports.statuses import CANCELED
+from waypost._base.protocol.reports.tally import CallResult, PagePart, Tally, is_early
+from waypost._base.protocol.reports.traffic import (
     OVERDUE_S,
     REPORT_S,
     TrafficReport,
     TrafficSource,
     bucket_of,
 )
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.balance.outcome import Outcome
+from waypost._client.consumer.consumer_name import own_name
+from waypost._client.consumer.live_view import LiveView
+from waypost._client.link.channel import Channel
+from waypost._client.settings.namespace import DefaultNamespace
 from waypost.model import SITE_KEY, Instance, ServiceName
 
 log = SafeLogger("waypost.client")

@@ -26,7 +26,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.routing.unconfirmed import is_awaited
+from waypost._base.protocol.routing.unconfirmed import is_awaited
 from waypost.model import Change, ChangeKind, InstanceId, Record, Revision, ServiceName, Source
 
 Key = tuple[ServiceName, InstanceId]

@@ -10,13 +10,13 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from waypost._base.net.backoff import Backoff
+from waypost._base.protocol.native import wire
 from waypost._client.consumer.cached_service import STALE_MS, UNKNOWN_TIME_MS
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.namespace import DefaultNamespace
-from waypost._net.backoff import Backoff
-from waypost._protocol.native import wire
 
 POLL: Final = Backoff(base_ms=50, cap_ms=2_000)
 """The delays before status requests.

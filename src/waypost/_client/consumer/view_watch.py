@@ -22,15 +22,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._balance.explanation import Choice
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.native import wire
+from waypost._client.balance.explanation import Choice
 from waypost._client.consumer.cached_service import is_older, site_ages_ms
 from waypost._client.consumer.consumer_name import own_name
 from waypost._client.consumer.live_view import LiveView, StagedRouting
 from waypost._client.consumer.view_context import NodeProgress, ViewContext
 from waypost._client.link.connection import NodeConnection, error_of
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native import wire
 from waypost.errors import Denied, WaypostError
 from waypost.model import Record, Revision
 

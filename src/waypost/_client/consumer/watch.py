@@ -9,10 +9,10 @@ from collections import deque
 from contextlib import suppress
 from typing import Final, Self
 
+from waypost._base.os.client_thread import ClientLoop, on_client_loop
+from waypost._base.protocol.missing_sites import MissingSites
 from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.view import Key
-from waypost._os.client_thread import ClientLoop, on_client_loop
-from waypost._protocol.missing_sites import MissingSites
 from waypost.errors import Unavailable
 from waypost.model import Revision, Source, WatchEvent
 

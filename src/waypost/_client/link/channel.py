@@ -13,6 +13,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, Literal, Protocol
 
+from waypost._base.net.host_names import server_names
+from waypost._base.os.client_thread import CLOSED
+from waypost._base.os.rng import random
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.tasks import start_task
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.credentials import WARN_OF_END_MS
+from waypost._base.protocol.durations import format_time_left
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.link.failover import Attempt, NodeFailover, describe_failures, unreachable
 from waypost._client.link.node_search import NodeSearch, parse_node_addresses
@@ -23,14 +31,6 @@ from waypost._client.link.remembered_members import (
     remember_members,
 )
 from waypost._client.settings.options import ConnectOptions
-from waypost._net.host_names import server_names
-from waypost._os.client_thread import CLOSED
-from waypost._os.rng import random
-from waypost._os.safe_logging import SafeLogger
-from waypost._os.tasks import start_task
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.credentials import WARN_OF_END_MS
-from waypost._protocol.durations import format_time_left
 from waypost.errors import (
     CutOff,
     TokenExpired,

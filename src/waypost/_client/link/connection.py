@@ -20,6 +20,16 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, cast
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.installation import __version__
+from waypost._base.net.host_names import server_names
+from waypost._base.net.os_errors import failure_reason
+from waypost._base.os.forks import after_fork
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.connection_string import ConnectionString, add_advice
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost._client.link.liveness import Liveness
 from waypost._client.link.login import Login
 from waypost._client.link.node_tls import (
@@ -28,16 +38,6 @@ from waypost._client.link.node_tls import (
     connect_to_node,
     is_own_operator,
 )
-from waypost._decoding import UNDECODABLE
-from waypost._installation import __version__
-from waypost._net.host_names import server_names
-from waypost._net.os_errors import failure_reason
-from waypost._os.forks import after_fork
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.connection_string import ConnectionString, add_advice
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import FrameReader, encode_frame
 from waypost.errors import (
     ERRORS_BY_CODE,
     Invalid,

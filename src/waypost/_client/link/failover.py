@@ -24,9 +24,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._net.backoff import Backoff
-from waypost._protocol.access.addresses import ADDRESSES_MAX, Address
-from waypost._protocol.access.connection_string import add_advice
+from waypost._base.net.backoff import Backoff
+from waypost._base.protocol.access.addresses import ADDRESSES_MAX, Address
+from waypost._base.protocol.access.connection_string import add_advice
 from waypost.errors import Unavailable, with_cause
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)

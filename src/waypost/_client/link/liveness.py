@@ -28,7 +28,7 @@ This module performs no I/O. All times are in seconds on the event loop's clock.
 import math
 from typing import Final
 
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 
 SILENT_PINGS: Final = 2
 """The number of ping intervals without incoming data after which a node counts as silent.

@@ -5,18 +5,18 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
-from waypost._decoding import UNDECODABLE
-from waypost._os.concealed import clearing_locals
-from waypost._os.rng import random
-from waypost._os.safe_logging import SafeLogger
-from waypost._os.tasks import start_task
-from waypost._protocol.access.credentials import (
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.concealed import clearing_locals
+from waypost._base.os.rng import random
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.tasks import start_task
+from waypost._base.protocol.access.credentials import (
     RENEWAL_GRACE_MS,
     validate_jwt_size,
     without_misplaced_secret,
 )
-from waypost._protocol.native import wire
-from waypost._user_files import read_user_file
+from waypost._base.protocol.native import wire
+from waypost._base.user_files import read_user_file
 from waypost.errors import Unauthenticated, WaypostError
 
 log = SafeLogger("waypost.client")

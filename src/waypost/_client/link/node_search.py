@@ -18,6 +18,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.access.addresses import Address, parse_addresses
+from waypost._base.protocol.native import wire
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.failover import (
     SEARCH_BACKOFF,
@@ -25,9 +28,6 @@ from waypost._client.link.failover import (
     describe_failures,
     search_wait_ms,
 )
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.access.addresses import Address, parse_addresses
-from waypost._protocol.native import wire
 from waypost.errors import Invalid, Unavailable, WaypostError
 
 log = SafeLogger("waypost.client")

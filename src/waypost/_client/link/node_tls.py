@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Final
 
-from waypost._installation import RestartNeededError
-from waypost._net.host_names import address_family, connect_to_any
-from waypost._net.ip import is_loopback
-from waypost._net.tls import KEY_EXCHANGE, TlsTransport
-from waypost._protocol.access.credentials import OPERATOR_TOKEN
+from waypost._base.installation import RestartNeededError
+from waypost._base.net.host_names import address_family, connect_to_any
+from waypost._base.net.ip import is_loopback
+from waypost._base.net.tls import KEY_EXCHANGE, TlsTransport
+from waypost._base.protocol.access.credentials import OPERATOR_TOKEN
 from waypost.errors import Unavailable
 
 _NEEDS_FINGERPRINT: Final = (
@@ -63,7 +63,7 @@ async def connect_to_node(
 
     # Import this module lazily, because a client without TLS does not need cryptography.
     try:
-        from waypost._protocol.access.verify_node import check_node
+        from waypost._base.protocol.access.verify_node import check_node
     except RestartNeededError as error:
         raise Unavailable(str(error)) from error
     except ImportError as error:

@@ -20,18 +20,21 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.link.connection import ClientOrigin, open_connection
-from waypost._client.link.node_search import parse_node_addresses
-from waypost._client.settings.options import CONNECT_TIMEOUT_S
-from waypost._decoding import UNDECODABLE
-from waypost._os.cache_files import open_cache_file, replace_cache_file, unit_directory
-from waypost._protocol.access.addresses import (
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.cache_files import open_cache_file, replace_cache_file, unit_directory
+from waypost._base.protocol.access.addresses import (
     ADDRESS_DEFAULT,
     ADDRESSES_MAX,
     Address,
     parse_addresses,
 )
-from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
+from waypost._base.protocol.access.connection_string import (
+    ConnectionString,
+    parse_connection_string,
+)
+from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._client.link.node_search import parse_node_addresses
+from waypost._client.settings.options import CONNECT_TIMEOUT_S
 from waypost.errors import Invalid, WaypostError
 
 FORMER_MAX: Final = 8

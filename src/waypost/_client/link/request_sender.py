@@ -11,15 +11,15 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from waypost._base.net.backoff import Backoff
+from waypost._base.os.client_thread import CLOSED
+from waypost._base.os.rng import random
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.native import wire
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.failover import describe_failures
-from waypost._net.backoff import Backoff
-from waypost._os.client_thread import CLOSED
-from waypost._os.rng import random
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native import wire
 from waypost.errors import Overloaded, TimedOut, Unavailable
 
 BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)

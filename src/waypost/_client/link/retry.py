@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from waypost._net.backoff import Backoff
-from waypost._os.rng import random
+from waypost._base.net.backoff import Backoff
+from waypost._base.os.rng import random
 from waypost.errors import Denied, Overloaded, ReadOnly, WaypostError
 
 MOVE_AFTER_MS: Final = 500

@@ -15,12 +15,12 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import ClientCommand, Outcome, cost_of
+from waypost._base.protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
 from waypost._client.link.retry import Retry
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import ClientCommand, Outcome, cost_of
-from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import (
     Invalid,
     Overloaded,

@@ -9,16 +9,16 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.settings.arguments import tuple_of
-from waypost._net.host_port import url_host
-from waypost._protocol import check_validation, health_checks
-from waypost._protocol.calls.destinations import (
+from waypost._base.net.host_port import url_host
+from waypost._base.protocol import check_validation, health_checks
+from waypost._base.protocol.calls.destinations import (
     Destination,
     GrpcPort,
     destination_of,
     full_host_of,
     host_of,
 )
+from waypost._client.settings.arguments import tuple_of
 from waypost.errors import Invalid
 from waypost.model import Instance
 

@@ -15,6 +15,9 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Refused
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.retry import Retry
@@ -26,9 +29,6 @@ from waypost._client.provider.desired_state import (
     NextStep,
     error_of,
 )
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Refused
 from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
 
 log = SafeLogger("waypost.client")

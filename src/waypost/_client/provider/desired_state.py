@@ -38,16 +38,16 @@ from weakref import WeakSet
 
 import msgspec
 
-from waypost._client.provider.check import Check, complete_checks
-from waypost._protocol.generated_ids import primary_id, secondary_id
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.generated_ids import primary_id, secondary_id
+from waypost._base.protocol.native.commands import (
     Deregister,
     Outcome,
     Refused,
     Register,
     RegisterChecked,
 )
-from waypost._protocol.native.wire import Holding
+from waypost._base.protocol.native.wire import Holding
+from waypost._client.provider.check import Check, complete_checks
 from waypost.errors import (
     ERRORS_BY_CODE,
     Invalid,

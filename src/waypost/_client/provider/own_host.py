@@ -22,14 +22,14 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Final
 
+from waypost._base.net.host_names import address_family, is_ip_address, routed_address, server_names
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.generated_ids import generated_id
+from waypost._base.protocol.instance_address import PLACEHOLDER_PORT
 from waypost._client.link.connection import NodeConnection
 from waypost._client.provider.desired_state import HOST_TO_FIND
-from waypost._net.host_names import address_family, is_ip_address, routed_address, server_names
-from waypost._net.ip import is_loopback
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.generated_ids import generated_id
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost.model import Instance
 
 log = SafeLogger("waypost.client")

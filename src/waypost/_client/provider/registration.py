@@ -13,6 +13,11 @@ from warnings import warn
 
 import msgspec
 
+from waypost._base.os.client_thread import on_client_loop
+from waypost._base.os.crashes import crash_of
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.instance_address import refuse_wildcard
+from waypost._base.protocol.native import provider_wire
 from waypost._client.provider.check import Check, complete_checks, validate_checks
 from waypost._client.provider.desired_state import DesiredInstance, RegistrationState, renamed
 from waypost._client.provider.own_host import random_id
@@ -23,11 +28,6 @@ from waypost._client.settings.arguments import (
     validate_tags,
     validate_types,
 )
-from waypost._os.client_thread import on_client_loop
-from waypost._os.crashes import crash_of
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.instance_address import refuse_wildcard
-from waypost._protocol.native import provider_wire
 from waypost.errors import Invalid, Superseded, Unavailable, WaypostError
 from waypost.model import HEALTHS, Health, Instance, validate_instance, validate_ttl, validate_why
 

@@ -11,6 +11,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._base.net.host_port import join_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.client_thread import ClientLoop
+from waypost._base.os.crashes import crash_at_exit
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.tasks import start_task
+from waypost._base.protocol.instance_address import PLACEHOLDER_PORT
+from waypost._base.protocol.native import provider_wire, wire
 from waypost._client.consumer.live_views import LiveViews
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
@@ -26,14 +34,6 @@ from waypost._client.provider.own_host import (
     warn_about_translation,
 )
 from waypost._client.settings.variables import NOT_REGISTERED
-from waypost._net.host_port import join_host_port
-from waypost._net.ip import is_loopback
-from waypost._os.client_thread import ClientLoop
-from waypost._os.crashes import crash_at_exit
-from waypost._os.safe_logging import SafeLogger
-from waypost._os.tasks import start_task
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
-from waypost._protocol.native import provider_wire, wire
 from waypost.errors import WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName
 

@@ -10,8 +10,8 @@ from numbers import Real
 from types import NoneType
 from typing import Any, Final, NamedTuple, get_args
 
-from waypost._protocol.instance_address import refuse_mtls_key
-from waypost._protocol.native.wire import Consistency
+from waypost._base.protocol.instance_address import refuse_mtls_key
+from waypost._base.protocol.native.wire import Consistency
 from waypost.errors import Invalid, none_of
 from waypost.model import HEALTHS, HealthFilter, Query
 

@@ -21,17 +21,17 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.cache_files import open_cache_file, replace_cache_file
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.calls.service_hosts import DEFAULT_SITE
+from waypost._base.protocol.native.wire import Welcome
+from waypost._base.user_files import read_user_file
 from waypost._client.settings.variables import (
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
 )
-from waypost._decoding import UNDECODABLE
-from waypost._os.cache_files import open_cache_file, replace_cache_file
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.calls.service_hosts import DEFAULT_SITE
-from waypost._protocol.native.wire import Welcome
-from waypost._user_files import read_user_file
 from waypost.model import (
     ServiceName,
     qualified,

@@ -8,25 +8,25 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.connection_files import ADDRESS_VARIABLE
+from waypost._base.net.host_port import join_host_port
+from waypost._base.os.cache_files import directory_default
+from waypost._base.os.concealed import clearing_locals, conceal, reveal
+from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT, Address
+from waypost._base.protocol.access.connection_string import (
+    ConnectionString,
+    is_static,
+    naming_variable,
+    parse_connection_string,
+    parse_static,
+)
 from waypost._client.settings.namespace import NamespaceSource, chosen_namespace
 from waypost._client.settings.variables import (
     OVERRIDE_VARIABLE,
     REGISTER_VARIABLE,
     TRAFFIC_VARIABLE,
     is_on,
-)
-from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._net.host_port import join_host_port
-from waypost._os.cache_files import directory_default
-from waypost._os.concealed import clearing_locals, conceal, reveal
-from waypost._os.safe_logging import SafeLogger
-from waypost._protocol.access.addresses import ADDRESS_DEFAULT, Address
-from waypost._protocol.access.connection_string import (
-    ConnectionString,
-    is_static,
-    naming_variable,
-    parse_connection_string,
-    parse_static,
 )
 from waypost.errors import Invalid
 from waypost.model import Instance, qualified
@@ -162,4 +162,4 @@ def _import_early(*, has_tls: bool) -> None:
             # Cryptography imports its backend when it first verifies a signature.
             import cryptography.hazmat.backends.openssl.backend  # noqa: F401  # pyright: ignore[reportUnusedImport]
 
-            import waypost._protocol.access.verify_node  # noqa: F401  # pyright: ignore[reportUnusedImport]
+            import waypost._base.protocol.access.verify_node  # noqa: F401  # pyright: ignore[reportUnusedImport]

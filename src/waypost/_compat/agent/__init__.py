@@ -27,7 +27,7 @@ Everything that the agent limits is divided among accounts. A request's account 
 its token, or the client's address while that identity is unknown (see ``accounts``).
 """
 
-from waypost._extensions import Command, Extension
+from waypost._base.extensions import Command, Extension
 
 EXTENSION = Extension(
     "Agent",

@@ -11,8 +11,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from waypost._base.protocol.access.identities import sha256_of
 from waypost._compat.agent.tunnels import NO_TOKEN, Request
-from waypost._protocol.access.identities import sha256_of
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import SharedLimit, is_address

@@ -11,7 +11,18 @@ from typing import Final
 
 import msgspec
 
-from waypost import _extensions
+from waypost._base import extensions
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.access.connection_string import (
+    ConnectionString,
+    parse_connection_string,
+)
+from waypost._base.protocol.access.credentials import validate_token
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.calls.service_hosts import DOMAINS
+from waypost._base.protocol.check_validation import validate_node
+from waypost._base.protocol.health_checks import NodeEntry
+from waypost._base.user_files import read_user_file
 from waypost._compat.agent.cache import DNS_TOKEN_KEY, XDS_SUBJECT, Cache, Entry
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.consul import ConsulProxy
@@ -23,13 +34,6 @@ from waypost._compat.agent.lookups import Lookups, Refresher
 from waypost._compat.agent.namespace import AgentNamespace
 from waypost._compat.agent.reporter import REPORT_S
 from waypost._compat.agent.session import AgentSession
-from waypost._net.host_port import join_host_port
-from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.access.credentials import validate_token
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.calls.service_hosts import DOMAINS
-from waypost._protocol.check_validation import validate_node
-from waypost._protocol.health_checks import NodeEntry
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.pki.private_files import create_private
@@ -40,7 +44,6 @@ from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.allowed_addresses import AllowedAddresses, Network
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.fd_limits import Files
-from waypost._user_files import read_user_file
 from waypost.errors import Denied, Invalid, Unauthenticated
 from waypost.model import validate_namespace
 lazy from waypost._compat.agent import xds
@@ -130,7 +133,7 @@ class Agent:
 
         self._xds: XdsProxy | None = None
         if config.xds_port is not None:
-            _extensions.load("xds", "server:XdsServer")  # Its error names a missing package.
+            extensions.load("xds", "server:XdsServer")  # Its error names a missing package.
             self._xds = xds.XdsProxy(self.session, lookups, self._tracker, clients, config.host)
         self._tasks: list[asyncio.Task[None]] = []
 

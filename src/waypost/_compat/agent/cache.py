@@ -32,8 +32,8 @@ from zlib import crc32
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._os.cache_files import open_cache_file
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.cache_files import open_cache_file
 from waypost._server.api.http_server.responses import Headers
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import account_at, tenant_of

@@ -22,11 +22,8 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from waypost._compat.agent.connections import Link
-from waypost._os.rng import random
-from waypost._probes.probe import Probes
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import (
+from waypost._base.os.rng import random
+from waypost._base.protocol.health_checks import (
     Check,
     CheckKey,
     CheckState,
@@ -36,8 +33,11 @@ from waypost._protocol.health_checks import (
     check_hash,
     cut_output,
 )
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import ReportCheck
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.commands import ReportCheck
+from waypost._client.probes.probe import Probes
+from waypost._client.probes.probe_result import ProbeResult
+from waypost._compat.agent.connections import Link
 from waypost._server.features.checks.schedule import (
     SOON_S,
     confirmation_delay_s,

@@ -13,8 +13,8 @@ import re
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from waypost._base.net.ip import is_loopback, read_address
 from waypost._compat.agent.tunnels import NO_TOKEN, USE_DEFAULT_TOKEN
-from waypost._net.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.request import Request

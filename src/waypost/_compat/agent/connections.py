@@ -15,17 +15,17 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.native import agent_wire
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, open_connection
 from waypost._client.settings.options import CONNECT_TIMEOUT_S, ConnectOptions
 from waypost._compat.agent.namespace import AgentNamespace
 from waypost._compat.agent.sync_state import SyncState
 from waypost._compat.agent.tunnels import NotSent, Tunnels
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.native import agent_wire
 from waypost.errors import Unavailable, WaypostError
 
 IDLE_S: Final = 60.0

@@ -20,6 +20,8 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._base.protocol.health_checks import ORIGIN_HEADER
+from waypost._base.protocol.routing.readiness import READY_PREFIX
 from waypost._compat.agent import forwarding
 from waypost._compat.agent.clients import ClientPolicy, origin_for_checks
 from waypost._compat.agent.consul_reads import ConsulReads, is_blocking_query
@@ -32,8 +34,6 @@ from waypost._compat.consul.acl import jwt_in
 from waypost._compat.consul.errors import PLAIN, ConsulError, error_response
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.routes import canonical_path
-from waypost._protocol.health_checks import ORIGIN_HEADER
-from waypost._protocol.routing.readiness import READY_PREFIX
 from waypost._server.api.http_server.request import ClientGone
 from waypost._server.api.http_server.request import Request as HttpRequest
 from waypost._server.api.http_server.responses import BufferedResponse, encode_headers

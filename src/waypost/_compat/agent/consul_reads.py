@@ -29,6 +29,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.native.change_counters import counter_of, stamp_of
 from waypost._compat.agent import forwarding
 from waypost._compat.agent.cache import Entry, Key
 from waypost._compat.agent.forwarding import (
@@ -50,7 +51,6 @@ from waypost._compat.agent.tunnels import (
 from waypost._compat.consul.blocking_queries import JITTER
 from waypost._compat.consul.errors import DENY_HEADER, UNKNOWN_ACL
 from waypost._compat.consul.query import ConsulQuery
-from waypost._protocol.native.change_counters import counter_of, stamp_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority

@@ -28,13 +28,13 @@ from typing import Final
 
 from msgspec import structs
 
+from waypost._base.os.rng import random
+from waypost._base.protocol.native import agent_wire, wire
 from waypost._compat.agent.cache import Entry
 from waypost._compat.agent.connections import Link
 from waypost._compat.agent.dns_cache import DnsCache, Exchange, Query, digest_of
 from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups, NodeSnapshot
 from waypost._compat.agent.session import AgentSession
-from waypost._os.rng import random
-from waypost._protocol.native import agent_wire, wire
 from waypost._server.api.dns.forwarder import may_forward_for
 from waypost._server.api.dns.message import RD, Bad, Question, read_query, write_bad
 from waypost._server.api.dns.metrics import DnsMetrics

@@ -17,12 +17,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._base.os.rng import random
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.agent_wire import AgentReply
+from waypost._base.protocol.native.change_counters import counter_of, stamp_of
 from waypost._compat.agent.cache import DNS_TOKEN_KEY, Entry, Key
 from waypost._compat.agent.lookups import Lookups, NodeSnapshot
-from waypost._os.rng import random
-from waypost._protocol.native import wire
-from waypost._protocol.native.agent_wire import AgentReply
-from waypost._protocol.native.change_counters import counter_of, stamp_of
 from waypost._server.api.dns.answers import decode_copy
 from waypost._server.api.dns.message import (
     AAAA,

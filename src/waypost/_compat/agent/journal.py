@@ -15,6 +15,10 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.health_checks import abbreviated
+from waypost._base.protocol.native.agent_wire import AgentEntries
 from waypost._compat.agent.tunnels import NO_TOKEN, Request
 from waypost._compat.consul.agent_services import NODE_MAINTENANCE
 from waypost._compat.consul.bodies import decode
@@ -23,10 +27,6 @@ from waypost._compat.consul.check_view import MAINTENANCE
 from waypost._compat.consul.names import qualified_id
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.service_forms import ServiceForm, inline_checks, validate_service_form
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.health_checks import abbreviated
-from waypost._protocol.native.agent_wire import AgentEntries
 from waypost._server.indexes import discard_from
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import SharedLimit, describe, tenant_of

@@ -27,10 +27,10 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.native.change_counters import stamp_of
 from waypost._compat.agent.cache import DEFAULT_TOKEN_KEY, Cache, Entry, Key
 from waypost._compat.agent.session import AgentSession
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.native.change_counters import stamp_of
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import account_at, in_turns, is_address
 from waypost.errors import WaypostError

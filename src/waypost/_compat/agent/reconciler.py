@@ -24,14 +24,14 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from waypost._base.protocol.native import agent_wire
+from waypost._base.protocol.native.agent_wire import AgentEntries
 from waypost._compat.agent.checks import CheckExchange
 from waypost._compat.agent.connections import Link, NodeConnections
 from waypost._compat.agent.journal import Entry, Journal, ListedSubjects
 from waypost._compat.agent.replay import Replay
 from waypost._compat.agent.reporter import Reporter
 from waypost._compat.agent.sync_state import Phase, SyncState
-from waypost._protocol.native import agent_wire
-from waypost._protocol.native.agent_wire import AgentEntries
 from waypost._server.tenants import in_turns
 
 REMOVALS_BYTES_MAX: Final = 256 << 10

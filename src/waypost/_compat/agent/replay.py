@@ -24,13 +24,13 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.os.log_limit import LogLimit
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.health_checks import abbreviated
+from waypost._base.protocol.native.agent_wire import AgentEntries
 from waypost._compat.agent.accounts import Accounts
 from waypost._compat.agent.journal import KIND_ORDER, Entry, Journal
 from waypost._compat.agent.tunnels import BACKGROUND, Request, has_expired_token, is_outage
-from waypost._os.log_limit import LogLimit
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.health_checks import abbreviated
-from waypost._protocol.native.agent_wire import AgentEntries
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.tenants import in_turns, is_address
 from waypost.errors import Unavailable

@@ -22,6 +22,7 @@ from typing import Final
 
 from msgspec import structs
 
+from waypost._base.protocol.native import agent_wire, wire
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.login import UnreadableJwt
 from waypost._compat.agent.checks import CheckExchange
@@ -29,7 +30,6 @@ from waypost._compat.agent.connections import NeededApis, NodeConnections
 from waypost._compat.agent.journal import Journal
 from waypost._compat.agent.namespace import AgentNamespace
 from waypost._compat.agent.sync_state import SyncState
-from waypost._protocol.native import agent_wire, wire
 from waypost.errors import (
     Denied,
     Invalid,

@@ -16,6 +16,10 @@ import logging
 import time
 from collections.abc import Callable
 
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.health_checks import SESSION_TTL_MS
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.commands import ReportCheck
 from waypost._client.link.connection import NodeConnection
 from waypost._compat.agent.accounts import Accounts
 from waypost._compat.agent.checks import CheckExchange
@@ -27,10 +31,6 @@ from waypost._compat.agent.replay import Replay
 from waypost._compat.agent.reporter import BATCH_S, LEAVING, REPORT_S, Departure, Reporter
 from waypost._compat.agent.sync_state import Phase, SyncState
 from waypost._compat.agent.tunnels import NotSent, Request
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.health_checks import SESSION_TTL_MS
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import ReportCheck
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.transport.dialer import Dialer
 from waypost.errors import (

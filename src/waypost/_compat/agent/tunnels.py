@@ -15,20 +15,20 @@ from typing import Final, Literal, cast
 
 import msgspec
 
+from waypost._base.net.host_names import server_names
+from waypost._base.net.http.h1_codec import Http1Response, encode_request
+from waypost._base.net.http.h1_parsers import ResponseReader
+from waypost._base.net.http.stream import Request as RequestHead
+from waypost._base.net.http.stream import index_of, without
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.credentials import TOKEN_PREFIX
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._client.link.connection import TLS_TIMEOUT_FACTOR, error_of
 from waypost._client.link.node_tls import connect_to_node
 from waypost._client.settings.options import CONNECT_TIMEOUT_S
 from waypost._compat.consul.errors import error_response
-from waypost._net.host_names import server_names
-from waypost._net.http.h1_codec import Http1Response, encode_request
-from waypost._net.http.h1_parsers import ResponseReader
-from waypost._net.http.stream import Request as RequestHead
-from waypost._net.http.stream import index_of, without
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.credentials import TOKEN_PREFIX
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.api.http_server.responses import BufferedResponse, Headers
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX

@@ -26,6 +26,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from waypost._base.protocol.native.change_counters import counter_of, stamp_of
 from waypost._compat.agent.cache import XDS_SUBJECT, Entry, Key
 from waypost._compat.agent.lookups import Lookups
 from waypost._compat.agent.session import AgentSession
@@ -38,7 +39,6 @@ from waypost._compat.xds.resources import EDS, LDS, Kind, Resource, Response
 from waypost._compat.xds.schema import ANY, Message, encode, parse
 from waypost._compat.xds.server import SERVICE
 from waypost._compat.xds.tunnel import Opening, Status, Tunnel
-from waypost._protocol.native.change_counters import counter_of, stamp_of
 from waypost._server.indexes import add_count
 from waypost._server.runtime.chunking import cooperatively
 

@@ -21,7 +21,7 @@ The behavior follows Consul 1.16, as defined by its HTTP API documentation and i
 2.0). Error messages that Consul also sends are copied verbatim, because clients match on them.
 """
 
-from waypost._extensions import Extension
+from waypost._base.extensions import Extension
 
 EXTENSION = Extension(
     "Consul", listener="listener:ConsulListener", path="v1", options="options:OPTIONS"

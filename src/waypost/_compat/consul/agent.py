@@ -13,14 +13,14 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager
 from itertools import islice
 
+from waypost._base.protocol.health_checks import CheckState
+from waypost._base.protocol.native.commands import DropNode
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.names import service_id_of, service_of
 from waypost._compat.consul.node_view import NodesView, hosts_of, known_address
 from waypost._compat.consul.nomad import is_nomad_of, originality, with_job_permission
 from waypost._compat.consul.precedence import may_change, precedence, services_on
 from waypost._compat.consul.registration import choose_instance_id
-from waypost._protocol.health_checks import CheckState
-from waypost._protocol.native.commands import DropNode
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.reads.catalog_reader import CatalogReader, own_check
 from waypost._server.runtime.chunking import sorted_cooperatively

@@ -16,14 +16,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._compat.consul.agent import Agent
-from waypost._compat.consul.call import Call
-from waypost._compat.consul.check_forms import CheckForm, WantedCheck, read_check, read_status
-from waypost._compat.consul.errors import ConsulError
-from waypost._compat.consul.nomad import acting_as_job, find_job_check
-from waypost._compat.consul.registration import CheckParent, put_check
-from waypost._net.ip import read_address
-from waypost._protocol.health_checks import (
+from waypost._base.net.ip import read_address
+from waypost._base.protocol.health_checks import (
     DIALLED_KINDS,
     ORIGIN_HEADER,
     Check,
@@ -32,7 +26,13 @@ from waypost._protocol.health_checks import (
     NodeEntry,
     by_agent,
 )
-from waypost._protocol.native.commands import Command, DropCheck, PutNode
+from waypost._base.protocol.native.commands import Command, DropCheck, PutNode
+from waypost._compat.consul.agent import Agent
+from waypost._compat.consul.call import Call
+from waypost._compat.consul.check_forms import CheckForm, WantedCheck, read_check, read_status
+from waypost._compat.consul.errors import ConsulError
+from waypost._compat.consul.nomad import acting_as_job, find_job_check
+from waypost._compat.consul.registration import CheckParent, put_check
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.namespaces import full_name
 from waypost._server.transport.allowed_addresses import ANYWHERE

@@ -13,6 +13,16 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._base.net.host_port import join_host_port, split_host_port
+from waypost._base.protocol.exact_version import exact_version
+from waypost._base.protocol.health_checks import (
+    ALIVE,
+    MAINTENANCES,
+    CheckState,
+    NodeEntry,
+    agent_session,
+    is_live_agent,
+)
 from waypost._compat.consul.agent import Agent, may_change_service, named_node
 from waypost._compat.consul.blocking_queries import remaining
 from waypost._compat.consul.call import JSON, Call, encode_array, encode_json, encode_sorted
@@ -21,16 +31,6 @@ from waypost._compat.consul.errors import PLAIN, USE_AGENT, ConsulError
 from waypost._compat.consul.filters import CHECK_FIELDS, SERVICE_FIELDS, Test
 from waypost._compat.consul.nomad import original_check
 from waypost._compat.consul.precedence import put_by_id
-from waypost._net.host_port import join_host_port, split_host_port
-from waypost._protocol.exact_version import exact_version
-from waypost._protocol.health_checks import (
-    ALIVE,
-    MAINTENANCES,
-    CheckState,
-    NodeEntry,
-    agent_session,
-    is_live_agent,
-)
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.services import key_of

@@ -11,6 +11,19 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
+from waypost._base.protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._base.protocol.native.agent_wire import AgentReport
+from waypost._base.protocol.native.commands import (
+    Command,
+    Deregister,
+    DropCheck,
+    DropNode,
+    PutCheck,
+    PutNode,
+    Register,
+    SetHealth,
+)
+from waypost._base.protocol.overrides import is_maintenance
 from waypost._compat.consul.agent import Agent, may_change_service, named_node
 from waypost._compat.consul.agent_checks import build_check
 from waypost._compat.consul.call import Call
@@ -27,19 +40,6 @@ from waypost._compat.consul.service_forms import (
     inline_checks,
     validate_service_form,
 )
-from waypost._protocol.health_checks import Check, CheckState, NodeEntry
-from waypost._protocol.native.agent_wire import AgentReport
-from waypost._protocol.native.commands import (
-    Command,
-    Deregister,
-    DropCheck,
-    DropNode,
-    PutCheck,
-    PutNode,
-    Register,
-    SetHealth,
-)
-from waypost._protocol.overrides import is_maintenance
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.features.agents.machines import require_removal
 from waypost._server.registry.auth.principals import is_allowed

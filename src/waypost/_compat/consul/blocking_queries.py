@@ -34,7 +34,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from waypost._os.rng import random
+from waypost._base.os.rng import random
 from waypost._server.api.http_server.request import ClientGone, Request
 from waypost._server.registry.auth.principals import current_account
 from waypost._server.registry.views.interface import ReadView

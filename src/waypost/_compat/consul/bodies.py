@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple, cast, get_args, get_origin
 import msgspec
 from msgspec import structs
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.durations import parse_go_duration
+from waypost._base.protocol.field_limits import validate_json_size
 from waypost._compat.consul.errors import ConsulError
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.durations import parse_go_duration
-from waypost._protocol.field_limits import validate_json_size
 from waypost.model._limits import ITEMS_MAX
 
 UINT64_MAX: Final = 2**64 - 1

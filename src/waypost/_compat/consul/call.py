@@ -10,6 +10,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.key_names import full_key
+from waypost._base.protocol.health_checks import NodeName
+from waypost._base.protocol.native.commands import CheckCommand, Command, Sweep
+from waypost._base.protocol.native.wire import Resolve
 from waypost._compat.consul.blocking_queries import Topic
 from waypost._compat.consul.bodies import decode
 from waypost._compat.consul.catalog_view import CatalogView
@@ -18,11 +23,6 @@ from waypost._compat.consul.filters import Test, match_all, parse
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.state import ConsulState
 from waypost._compat.consul.topics import DigestTable
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.key_names import full_key
-from waypost._protocol.health_checks import NodeName
-from waypost._protocol.native.commands import CheckCommand, Command, Sweep
-from waypost._protocol.native.wire import Resolve
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, Header, Headers

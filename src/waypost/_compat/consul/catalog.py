@@ -17,6 +17,16 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from waypost._base.protocol.check_validation import validate_node
+from waypost._base.protocol.health_checks import NodeEntry
+from waypost._base.protocol.native.commands import (
+    Command,
+    Deregister,
+    DropCheck,
+    DropNode,
+    PutNode,
+    Register,
+)
 from waypost._compat.consul.call import (
     Call,
     encode_array,
@@ -47,16 +57,6 @@ from waypost._compat.consul.registration import (
     remove_same_id,
 )
 from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
-from waypost._protocol.check_validation import validate_node
-from waypost._protocol.health_checks import NodeEntry
-from waypost._protocol.native.commands import (
-    Command,
-    Deregister,
-    DropCheck,
-    DropNode,
-    PutNode,
-    Register,
-)
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed, note_listing

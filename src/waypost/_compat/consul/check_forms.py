@@ -10,13 +10,10 @@ from typing import Any, Final
 import msgspec
 from msgspec import structs
 
-from waypost._compat.consul.bodies import Span, read_ns
-from waypost._compat.consul.errors import ConsulError
-from waypost._compat.consul.names import Int
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.check_validation import FRAMING, validate_check
-from waypost._protocol.durations import format_duration, parse_go_duration
-from waypost._protocol.health_checks import (
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.check_validation import FRAMING, validate_check
+from waypost._base.protocol.durations import format_duration, parse_go_duration
+from waypost._base.protocol.health_checks import (
     INTERVAL_MS_DEFAULT,
     TIMEOUT_MS_DEFAULT,
     Check,
@@ -24,6 +21,9 @@ from waypost._protocol.health_checks import (
     CheckStatus,
     NodeName,
 )
+from waypost._compat.consul.bodies import Span, read_ns
+from waypost._compat.consul.errors import ConsulError
+from waypost._compat.consul.names import Int
 from waypost.errors import Invalid
 from waypost.model._limits import (
     CHECK_TTL_MS_MAX,

@@ -16,13 +16,13 @@ shown as passing.
 
 from typing import Any, Final
 
+from waypost._base.protocol.health_checks import ALIVE, CheckState
+from waypost._base.protocol.json_views import reason_of
+from waypost._base.protocol.overrides import WHY_OPERATOR, is_maintenance
+from waypost._base.protocol.routing.offers import Offers
 from waypost._compat.consul.check_forms import definition_of, external_of, interval_of, timeout_of
 from waypost._compat.consul.names import node_of, service_id_of, shown_name
 from waypost._compat.consul.service_view import created_at, is_from_consul, listed_tags
-from waypost._protocol.health_checks import ALIVE, CheckState
-from waypost._protocol.json_views import reason_of
-from waypost._protocol.overrides import WHY_OPERATOR, is_maintenance
-from waypost._protocol.routing.offers import Offers
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Record, ServiceName
 

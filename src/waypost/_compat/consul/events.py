@@ -11,10 +11,10 @@ import uuid
 
 import msgspec
 
+from waypost._base.protocol.access.key_names import short_key
+from waypost._base.protocol.native.commands import FireEvent
 from waypost._compat.consul.call import Call, encode_array
 from waypost._compat.consul.topics import EventsTopic
-from waypost._protocol.access.key_names import short_key
-from waypost._protocol.native.commands import FireEvent
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.events import UserEvent

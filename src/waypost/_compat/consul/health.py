@@ -5,6 +5,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+from waypost._base.protocol.health_checks import ALIVE
 from waypost._compat.consul.call import Call, decode_json, encode_array, encode_json
 from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.check_view import render_check
@@ -22,7 +23,6 @@ from waypost._compat.consul.lookups import CachedService, Lookup, read_service, 
 from waypost._compat.consul.names import service_of
 from waypost._compat.consul.node_view import has_meta
 from waypost._compat.consul.state import ConsulState
-from waypost._protocol.health_checks import ALIVE
 from waypost._server.api.http_server.app import Response
 from waypost._server.catalog.rows import pack
 from waypost._server.registry.reads.encodings import encodings

@@ -14,12 +14,12 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from waypost._base.protocol.access.key_names import short_key
+from waypost._base.protocol.native.commands import DropKey, PutKey
 from waypost._compat.consul.call import Call, encode_array
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.topics import KeyTopic, PrefixTopic
-from waypost._protocol.access.key_names import short_key
-from waypost._protocol.native.commands import DropKey, PutKey
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.keys import Pair

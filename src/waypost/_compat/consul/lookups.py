@@ -11,7 +11,7 @@ three steps:
 
 1. Select the instances that match the query.
 2. Compute an offer for each of them, which says whether it is listed and with which weight. An
-   offer depends on the other selected instances (see ``_protocol.routing.offers``).
+   offer depends on the other selected instances (see ``_base.protocol.routing.offers``).
 3. Encode each instance's entry according to its offer.
 
 The entries are kept in the shared cache of encodings. Consul's formats show more than an instance's
@@ -26,6 +26,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._base.protocol.routing.offers import Candidate, Offer, Offers, candidate_of
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.weights import with_effective_weight
 from waypost._compat.consul.call import JSON, Build, Call, decode_json, encode_json, read_headers
 from waypost._compat.consul.catalog_view import CatalogView, Render, is_passing
 from waypost._compat.consul.errors import ConsulError
@@ -33,9 +36,6 @@ from waypost._compat.consul.filters import Datum, Test
 from waypost._compat.consul.names import node_of, service_id_of
 from waypost._compat.consul.state import ConsulState
 from waypost._compat.listings import default_weight_meta
-from waypost._protocol.routing.offers import Candidate, Offer, Offers, candidate_of
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.routing.weights import with_effective_weight
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_name

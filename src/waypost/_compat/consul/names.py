@@ -19,8 +19,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._net.name_caches import name_cache
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.net.name_caches import name_cache
 from waypost._server.registry.namespaces import service_in, short_name
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid

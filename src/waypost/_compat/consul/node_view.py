@@ -15,12 +15,12 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any, Final
 
+from waypost._base.net.host_port import split_host_port
+from waypost._base.net.name_caches import name_cache
+from waypost._base.protocol.health_checks import NodeEntry, NodeName
 from waypost._compat.consul.filters import has_pairs
 from waypost._compat.consul.names import node_of
 from waypost._compat.consul.precedence import FIRST_RANK, rank_of
-from waypost._net.host_port import split_host_port
-from waypost._net.name_caches import name_cache
-from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._server.catalog.transactions import IMPLIED_REVISION
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META

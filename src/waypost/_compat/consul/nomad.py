@@ -21,12 +21,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._base.protocol.access.identities import Grants, Identity, covers
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.health_checks import CheckState, NodeName
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.names import qualified_id, service_id_of, shown_name
 from waypost._compat.consul.precedence import may_change
-from waypost._protocol.access.identities import Grants, Identity, covers
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._server.catalog.access.permissions import denied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
-from waypost._protocol.health_checks import NodeName
-from waypost._protocol.native.commands import PutCheck
+from waypost._base.protocol.health_checks import NodeName
+from waypost._base.protocol.native.commands import PutCheck
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.node import Node
 from waypost.model import InstanceKey, Revision

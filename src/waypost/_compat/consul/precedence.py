@@ -9,8 +9,8 @@ in which the services arrived there.
 from functools import partial
 from typing import Any, Final
 
+from waypost._base.protocol.health_checks import NodeName
 from waypost._compat.consul.names import qualified_id, service_id_of
-from waypost._protocol.health_checks import NodeName
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Record, ServiceName
 

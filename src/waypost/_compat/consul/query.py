@@ -9,8 +9,8 @@ from collections.abc import Collection
 from typing import Final, Literal
 from urllib.parse import quote_plus
 
+from waypost._base.protocol.durations import parse_go_duration
 from waypost._compat.consul.errors import ConsulError
-from waypost._protocol.durations import parse_go_duration
 from waypost._server.api.http_server.validation import query_pairs
 
 Consistency = Literal["default", "stale", "consistent"]

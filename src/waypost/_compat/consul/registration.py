@@ -9,12 +9,12 @@ checks that the client may change.
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from waypost._base.protocol.health_checks import CheckState
+from waypost._base.protocol.native.commands import Command, Deregister, DropCheck, PutCheck
 from waypost._compat.consul.check_forms import WantedCheck, read_status
 from waypost._compat.consul.names import is_plain_id, node_of, qualified_id, service_id_of
 from waypost._compat.consul.precedence import may_change, services_on
 from waypost._compat.consul.service_forms import WantedService
-from waypost._protocol.health_checks import CheckState
-from waypost._protocol.native.commands import Command, Deregister, DropCheck, PutCheck
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record

@@ -12,6 +12,8 @@ therefore has the additions only in ``/v1/health/service``, which frameworks use
 from collections.abc import Mapping
 from typing import Any, Final
 
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.routing.weights import effective_weight, is_lowered
 from waypost._compat.consul.names import (
     Extras,
     extras_of,
@@ -22,8 +24,6 @@ from waypost._compat.consul.names import (
 from waypost._compat.consul.node_view import NodesView, ip_family
 from waypost._compat.facts import added_tags, to_consul, whole_weight
 from waypost._compat.listings import equivalent_weight_meta
-from waypost._net.host_port import split_host_port
-from waypost._protocol.routing.weights import effective_weight, is_lowered
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.model import Instance, Record, Revision
 

@@ -8,15 +8,15 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._base.protocol.access.key_names import short_key
+from waypost._base.protocol.durations import format_duration, parse_go_duration
+from waypost._base.protocol.health_checks import ALIVE, agent_session
+from waypost._base.protocol.native.commands import OpenLockSession
 from waypost._compat.consul.agent import Agent
 from waypost._compat.consul.bodies import decode, read_ns
 from waypost._compat.consul.call import Call, encode_array
 from waypost._compat.consul.errors import USE_AGENT, ConsulError
 from waypost._compat.consul.topics import LockSessionsTopic
-from waypost._protocol.access.key_names import short_key
-from waypost._protocol.durations import format_duration, parse_go_duration
-from waypost._protocol.health_checks import ALIVE, agent_session
-from waypost._protocol.native.commands import OpenLockSession
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.keys.lock_sessions import LOCK_DELAY_MS_MAX

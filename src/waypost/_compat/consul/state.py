@@ -5,6 +5,7 @@ from collections.abc import Hashable, Iterable
 from functools import partial
 from typing import Final
 
+from waypost._base.protocol.health_checks import NodeName
 from waypost._compat.consul.blocking_queries import CONSTANT, Topic, Waits
 from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.nomad_history import NomadHistory
@@ -18,7 +19,6 @@ from waypost._compat.consul.topics import (
     service_index,
     tags_digest,
 )
-from waypost._protocol.health_checks import NodeName
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version

@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.access.key_names import full_key
 from waypost._compat.consul.blocking_queries import Wake
 from waypost._compat.consul.names import listed_name, node_of
 from waypost._compat.consul.service_view import listed_tags
-from waypost._protocol.access.key_names import full_key
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.events import UserEvent
 from waypost._server.indexes import discard_from

@@ -20,6 +20,25 @@ from typing import Any, Final, Literal, assert_never
 
 import msgspec
 
+from waypost._base.protocol.access.key_names import full_key, short_key
+from waypost._base.protocol.check_validation import (
+    validate_check,
+    validate_check_id,
+    validate_node,
+    validate_node_name,
+)
+from waypost._base.protocol.health_checks import NodeEntry
+from waypost._base.protocol.native.commands import (
+    CheckKey,
+    DropKey,
+    KeyOperation,
+    OnCheck,
+    OnNode,
+    OnService,
+    Operation,
+    PutKey,
+    ReadKey,
+)
 from waypost._compat.consul.blocking_queries import CONSTANT
 from waypost._compat.consul.bodies import UINT64_MAX, decode
 from waypost._compat.consul.call import Call
@@ -31,25 +50,6 @@ from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.kv import pair_view
 from waypost._compat.consul.names import node_of, qualified_id
 from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
-from waypost._protocol.access.key_names import full_key, short_key
-from waypost._protocol.check_validation import (
-    validate_check,
-    validate_check_id,
-    validate_node,
-    validate_node_name,
-)
-from waypost._protocol.health_checks import NodeEntry
-from waypost._protocol.native.commands import (
-    CheckKey,
-    DropKey,
-    KeyOperation,
-    OnCheck,
-    OnNode,
-    OnService,
-    Operation,
-    PutKey,
-    ReadKey,
-)
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.keys.pairs import Miss
 from waypost._server.catalog.transactions import Transacted, TransactionEntry, is_read

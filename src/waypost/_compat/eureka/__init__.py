@@ -12,6 +12,6 @@ Terms:
 - A *delta* is the response that lists the changes of the last three minutes.
 """
 
-from waypost._extensions import Extension
+from waypost._base.extensions import Extension
 
 EXTENSION = Extension("Eureka", listener="listener:EurekaListener", path="eureka")

@@ -25,6 +25,9 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
+from waypost._base.protocol.native.commands import Deregister, OperatorValues, SetHealth
+from waypost._base.protocol.native.wire import Resolve
+from waypost._base.protocol.overrides import is_maintenance, maintenance_why
 from waypost._compat.eureka.application_view import full_address, with_addresses
 from waypost._compat.eureka.bodies import InstanceInfo, Status, read_status
 from waypost._compat.eureka.catalog_view import NO_REGIONS, CatalogView, Listing, ViewSelector
@@ -37,9 +40,6 @@ from waypost._compat.eureka.encoding import (
 from waypost._compat.eureka.instances import dirty_ms_of, instance_of, own_meta, ttl_ms_of
 from waypost._compat.eureka.names import id_of, service_of
 from waypost._compat.eureka.statuses import health_of, health_with_override, override_of
-from waypost._protocol.native.commands import Deregister, OperatorValues, SetHealth
-from waypost._protocol.native.wire import Resolve
-from waypost._protocol.overrides import is_maintenance, maintenance_why
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi, Response
 from waypost._server.api.http_server.errors import NotSupported, UnknownRoute
 from waypost._server.api.http_server.request import Request

@@ -25,11 +25,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.protocol.routing.offers import Candidate, candidate_of
 from waypost._compat.eureka.bodies import SPARE_KEY, InstanceInfo, Status
 from waypost._compat.eureka.encoding import Form, encode_application, encode_instance
 from waypost._compat.eureka.instances import PREFIX, info_of_record
 from waypost._compat.eureka.statuses import override_of, status_of
-from waypost._protocol.routing.offers import Candidate, candidate_of
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.namespaces import full_name, is_listed, short_name
 from waypost._server.registry.reads.encodings import encodings

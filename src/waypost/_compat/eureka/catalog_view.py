@@ -27,6 +27,8 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._base.protocol.native.commands import Deregister
+from waypost._base.protocol.routing.offers import Offers
 from waypost._compat.eureka.application_view import (
     WINDOW_MS,
     ApplicationView,
@@ -43,8 +45,6 @@ from waypost._compat.eureka.encoding import (
     with_action,
 )
 from waypost._compat.eureka.names import app_of
-from waypost._protocol.native.commands import Deregister
-from waypost._protocol.routing.offers import Offers
 from waypost._server.catalog.access.grants import sees_one_namespace
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.rows import pack as pack_row

@@ -13,9 +13,9 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
 from waypost._compat.eureka.bodies import Action, InstanceInfo, Status, fields_of, read_info
 from waypost._compat.eureka.xml import element, parse
-from waypost._decoding import UNDECODABLE
 from waypost._server.api.http_server.errors import BodyTooLarge
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.validation import read_body

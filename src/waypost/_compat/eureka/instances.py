@@ -19,6 +19,9 @@ Eureka clients keep an instance's facts in the metadata (see ``_compat.facts``).
 
 from typing import Final
 
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.routing.weights import effective_weight, is_lowered
+from waypost._base.protocol.schemes import declares_tls
 from waypost._compat.eureka.bodies import (
     AMAZON,
     DATA_CENTER,
@@ -37,9 +40,6 @@ from waypost._compat.eureka.bodies import (
 )
 from waypost._compat.eureka.names import app_of, id_of, instance_id_of, service_of
 from waypost._compat.facts import facts_of, facts_to_add, whole_weight, with_facts
-from waypost._net.host_port import join_host_port
-from waypost._protocol.routing.weights import effective_weight, is_lowered
-from waypost._protocol.schemes import declares_tls
 from waypost.model import NO_PORT, Instance, Record, validate_instance
 
 PREFIX: Final = "eureka."

@@ -16,7 +16,7 @@ Terms:
   to register there is its *claimant*, and the others use their hashed names.
 """
 
-from waypost._extensions import Extension
+from waypost._base.extensions import Extension
 
 EXTENSION = Extension(
     "Nacos", listener="listener:NacosListener", path="nacos", metrics="metrics:METRICS"

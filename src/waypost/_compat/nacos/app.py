@@ -11,6 +11,9 @@ from typing import Final, Self
 
 import msgspec
 
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.native.commands import OperatorValues, OverrideField
 from waypost._compat.listings import without_additions
 from waypost._compat.nacos.admin_routes import AdminRoutes
 from waypost._compat.nacos.catalog_view import POLL_MS, CatalogView, page_of
@@ -28,9 +31,6 @@ from waypost._compat.nacos.logins import (
 from waypost._compat.nacos.parameters import NacosParameters, read_parameters
 from waypost._compat.nacos.payloads import Envelope, NoConfig, NotServed, message_of
 from waypost._compat.nacos.registrations import Registrations
-from waypost._net.host_port import join_host_port
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.native.commands import OperatorValues, OverrideField
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
 from waypost._server.api.http_server.errors import STATUSES, WrongMethod, code_of, headers_of
 from waypost._server.api.http_server.request import Request

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
+from waypost._base.protocol.native import wire
 from waypost._compat.nacos.host_finder import claimant_of
 from waypost._compat.nacos.host_list import CacheBudget, HostList, HostsAcrossSites, split_site
 from waypost._compat.nacos.names import NacosName, name_of, read_name
 from waypost._compat.nacos.namespaces import namespace_for
-from waypost._protocol.native import wire
 from waypost._server.catalog.access.grants import may_request
 from waypost._server.catalog.access.permissions import denied_lookup
 from waypost._server.catalog.rows import unpack

@@ -22,13 +22,13 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from waypost._base.protocol.native.commands import Attach, Deregister, Detach, Register, encode_part
 from waypost._compat.nacos import payloads
 from waypost._compat.nacos.connected_clients import NACOS, Client, ConnectedClients
 from waypost._compat.nacos.instances import Host, id_of, is_ephemeral
 from waypost._compat.nacos.names import NacosName, name_of
 from waypost._compat.nacos.payloads import InstanceRequest, Message
 from waypost._compat.nacos.registrations import BATCH_MAX
-from waypost._protocol.native.commands import Attach, Deregister, Detach, Register, encode_part
 from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.principals import PROTOCOL, Principal, origin_of

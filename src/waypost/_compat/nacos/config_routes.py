@@ -15,6 +15,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from waypost._base.protocol.access.key_names import full_key
+from waypost._base.protocol.native.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._compat.nacos import configs
 from waypost._compat.nacos.catalog_view import page_fields, page_of
 from waypost._compat.nacos.names import PUBLIC, waypost_namespace
@@ -28,8 +30,6 @@ from waypost._compat.nacos.payloads import (
     NoConfig,
     NotServed,
 )
-from waypost._protocol.access.key_names import full_key
-from waypost._protocol.native.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._server.api.http_server.app import compacted, response_of
 from waypost._server.api.http_server.request import run_until_disconnect
 from waypost._server.api.http_server.responses import BufferedResponse

@@ -8,10 +8,10 @@ from hashlib import md5
 from typing import Final
 from urllib.parse import unquote
 
+from waypost._base.protocol.native.commands import DropKey, PutKey
 from waypost._compat.nacos.names import DEFAULT_GROUP, PUBLIC, config_key, read_part
 from waypost._compat.nacos.namespaces import namespace_for
 from waypost._compat.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
-from waypost._protocol.native.commands import DropKey, PutKey
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require

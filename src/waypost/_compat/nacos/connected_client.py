@@ -13,6 +13,8 @@ import secrets
 from functools import partial
 from typing import Final
 
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.native.commands import Outcome
 from waypost._compat.nacos import configs, payloads
 from waypost._compat.nacos.catalog_view import page_of
 from waypost._compat.nacos.client_instances import ClientInstances
@@ -23,8 +25,6 @@ from waypost._compat.nacos.instances import LEASE_MS
 from waypost._compat.nacos.logins import ConnectionLogins
 from waypost._compat.nacos.payloads import InstanceRequest, Message, success
 from waypost._compat.nacos.subscriptions import ConfigSubscription, ServiceSubscription, Subscriber
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.native.commands import Outcome
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.writes.errors import unwrap

@@ -6,8 +6,8 @@ status in the trailers.
 The grpcio server is not used for two reasons. It hides the underlying connection, to which Nacos
 sessions are tied. It also needs nine times the CPU time and three times the memory.
 
-``_net/http/h2_server`` is not used either. This module needs no object per call, and schedules the
-parsing of each chunk under the client's account.
+``_base/net/http/h2_server`` is not used either. This module needs no object per call, and schedules
+the parsing of each chunk under the client's account.
 
 If a client does not read its responses, its further requests are buffered, up to a limit, instead
 of being processed.
@@ -30,7 +30,7 @@ from typing import Final, Protocol, cast
 
 import ngh2
 
-from waypost._net.http.grpc import PREFIX_BYTES, with_prefix
+from waypost._base.net.http.grpc import PREFIX_BYTES, with_prefix
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls

@@ -9,9 +9,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._base.protocol.native.commands import Deregister
 from waypost._compat.nacos.instances import Host, cluster_of, id_of, is_ephemeral
 from waypost._compat.nacos.names import NacosName, name_of
-from waypost._protocol.native.commands import Deregister
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.services import ServiceEntry, key_of
 from waypost._server.registry.auth.principals import require

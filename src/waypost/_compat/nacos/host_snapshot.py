@@ -18,13 +18,13 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.protocol.routing.offers import Candidate, Offer, candidate_of
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.weights import is_lowered
 from waypost._compat.facts import whole_weight
 from waypost._compat.listings import default_weight_meta, equivalent_weight_meta
 from waypost._compat.nacos.instances import DEFAULT_CLUSTER, host_of, is_dubbo
 from waypost._compat.nacos.names import NacosName
-from waypost._protocol.routing.offers import Candidate, Offer, candidate_of
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.routing.weights import is_lowered
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.offers import offers_for

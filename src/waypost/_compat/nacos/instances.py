@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.protocol.schemes import SCHEMES, scheme_of
 from waypost._compat.facts import additions, facts_of, with_facts
 from waypost._compat.listings import weights_to_restore
 from waypost._compat.nacos.names import (
@@ -29,7 +30,6 @@ from waypost._compat.nacos.names import (
     PUBLIC,
     NacosName,
 )
-from waypost._protocol.schemes import SCHEMES, scheme_of
 from waypost.model import (
     AS_OF_KEY,
     NACOS_NAME_KEY,

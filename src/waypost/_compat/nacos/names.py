@@ -24,8 +24,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._net.name_caches import name_cache
-from waypost._protocol.access.key_names import full_key
+from waypost._base.net.name_caches import name_cache
+from waypost._base.protocol.access.key_names import full_key
 from waypost.errors import Invalid
 from waypost.model import NACOS_ALIAS_KEY, NACOS_NAME_KEY, Instance, ServiceName, validate_service
 

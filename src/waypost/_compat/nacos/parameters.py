@@ -6,10 +6,10 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
 from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
-from waypost._decoding import UNDECODABLE
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.validation import query_pairs, read_body, sender_of
 from waypost._server.registry.auth.principals import PRINCIPAL

@@ -12,14 +12,14 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.net import protobuf
+from waypost._base.net.name_caches import name_cache
+from waypost._base.net.protobuf import FieldValues
+from waypost._base.protocol.field_limits import validate_json_size
 from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
-from waypost._decoding import UNDECODABLE
-from waypost._net import protobuf
-from waypost._net.name_caches import name_cache
-from waypost._net.protobuf import FieldValues
-from waypost._protocol.field_limits import validate_json_size
 from waypost._server.api.http_server.errors import code_of
 from waypost._server.catalog.access.permissions import NEEDS_TOKEN
 from waypost._server.registry.auth.principals import Principal

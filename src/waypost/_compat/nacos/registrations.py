@@ -19,6 +19,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Command, Deregister, Register, SetHealth
 from waypost._compat.nacos.host_finder import HostFinder, claimant_in
 from waypost._compat.nacos.instances import (
     BEAT_MS,
@@ -30,9 +33,6 @@ from waypost._compat.nacos.instances import (
     timeouts_ms,
 )
 from waypost._compat.nacos.names import NacosName, name_of
-from waypost._net.host_port import join_host_port
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Command, Deregister, Register, SetHealth
 from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of

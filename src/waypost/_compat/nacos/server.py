@@ -6,9 +6,9 @@ import socket
 from functools import partial
 from typing import Final
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._compat.nacos.connected_client import ConnectedClient
 from waypost._compat.nacos.connected_clients import NACOS, ConnectedClients
-from waypost._protocol.problems import NodeProblem
 from waypost._server.features.container import Features
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.node import Node

@@ -12,12 +12,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 from typing import Final
 
+from waypost._base.protocol.native.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._compat.nacos.catalog_view import CatalogView
 from waypost._compat.nacos.configs import key_of
 from waypost._compat.nacos.grpc_connection import GrpcConnection
 from waypost._compat.nacos.host_list import HostList, push_ids
 from waypost._compat.nacos.payloads import ConfigId, payload_of
-from waypost._protocol.native.wire import WATCHES_PER_CONNECTION_MAX
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import Usage

@@ -18,7 +18,7 @@ A sync stores no state of its own. The metadata of each copy has its path, so a 
 identify the instances that it wrote earlier.
 """
 
-from waypost._extensions import Command, Extension
+from waypost._base.extensions import Command, Extension
 
 EXTENSION = Extension(
     "Sync",

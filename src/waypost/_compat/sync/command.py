@@ -10,12 +10,12 @@ lazy import asyncio
 
 import click
 
+from waypost._base.os import signals
+from waypost._base.os.terminal import is_writable
 from waypost._cli import exits
 from waypost._cli.option_rules import Excludes, with_rules
 from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_list
-from waypost._os import signals
-from waypost._os.terminal import is_writable
 lazy from waypost._cli.stderr_log import log_to_stderr
 lazy from waypost._compat.sync.backend import Backend, open_backend
 lazy from waypost._compat.sync.entries import SyncStep, address_of

@@ -13,9 +13,9 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.net.host_port import join_host_port, parse_host_port
+from waypost._base.protocol.routing.weights import warning_weight, with_warning_weight
 from waypost._compat.facts import facts_of, with_facts
-from waypost._net.host_port import join_host_port, parse_host_port
-from waypost._protocol.routing.weights import warning_weight, with_warning_weight
 from waypost.errors import Invalid
 from waypost.model import (
     MTLS_KEY,

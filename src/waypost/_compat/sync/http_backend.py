@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import httpx2
 
+from waypost._base.net.host_names import lookup_allowance_s
+from waypost._base.os.renewable import Renewable
 from waypost._compat.sync.backend import TIMEOUT_S, SingleWrites, for_each
 from waypost._compat.sync.entries import BackendEntry
 from waypost._compat.sync.location import Location
-from waypost._net.host_names import lookup_allowance_s
-from waypost._os.renewable import Renewable
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 from waypost.integrations.httpx._deferred_context import DeferredContext
 

@@ -7,12 +7,12 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from waypost._base.net.host_port import join_host_port, parse_host_port, split_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.net.tls import clean_copy
+from waypost._base.protocol.access.credentials import without_misplaced_secret
+from waypost._base.user_files import read_user_file
 from waypost._compat.sync.entries import digest
-from waypost._net.host_port import join_host_port, parse_host_port, split_host_port
-from waypost._net.ip import is_loopback
-from waypost._net.tls import clean_copy
-from waypost._protocol.access.credentials import without_misplaced_secret
-from waypost._user_files import read_user_file
 from waypost.errors import Invalid, none_of
 
 

@@ -12,6 +12,8 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Final, cast
 
+from waypost._base.net.backoff import Backoff
+from waypost._base.os.rng import random
 from waypost._compat.sync.backend import Backend
 from waypost._compat.sync.current_warnings import CurrentWarnings
 from waypost._compat.sync.disappearances import DOUBT_S
@@ -24,8 +26,6 @@ from waypost._compat.sync.selection import (
     warn_of_copies,
     warn_of_other_names,
 )
-from waypost._net.backoff import Backoff
-from waypost._os.rng import random
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
 from waypost.model import ServiceName

@@ -16,9 +16,9 @@ from typing import Final, cast
 import httpx2
 import msgspec
 
+from waypost._base.net.host_names import lookup_allowance_s
+from waypost._base.net.http.h1_parsers import ResponseReader
 from waypost._compat.sync.backend import TIMEOUT_S
-from waypost._net.host_names import lookup_allowance_s
-from waypost._net.http.h1_parsers import ResponseReader
 from waypost.errors import Unavailable
 
 AHEAD_MAX: Final = 100

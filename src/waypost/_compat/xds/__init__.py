@@ -22,7 +22,7 @@ Terms:
   entry of an access log.
 """
 
-from waypost._extensions import Command, Extension
+from waypost._base.extensions import Command, Extension
 
 EXTENSION = Extension(
     "xDS",

@@ -34,17 +34,15 @@ from typing import Any, Final
 
 import grpc
 
-from waypost._compat.xds.names import ROUTE_PREFIX
-from waypost._compat.xds.report_reader import (
-    CHARS_PER_ENTRY,
-    STEP_COST,
-    AddressesOf,
-    ReportReader,
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.reports.attempt_keys import (
+    FAILED,
+    OVERDUE,
+    RETRACTED,
+    Target,
+    bucket_for,
 )
-from waypost._compat.xds.schema import parse
-from waypost._net.host_port import join_host_port
-from waypost._protocol.reports.attempt_keys import FAILED, OVERDUE, RETRACTED, Target, bucket_for
-from waypost._protocol.reports.statuses import (
+from waypost._base.protocol.reports.statuses import (
     CANCELED,
     CONNECT,
     FAILURES,
@@ -53,8 +51,16 @@ from waypost._protocol.reports.statuses import (
     UNKNOWN,
     status_of_http,
 )
-from waypost._protocol.reports.tally import Tally, is_early
-from waypost._protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
+from waypost._base.protocol.reports.tally import Tally, is_early
+from waypost._base.protocol.reports.traffic import PATIENCE_S, STREAM_S, TrafficReport
+from waypost._compat.xds.names import ROUTE_PREFIX
+from waypost._compat.xds.report_reader import (
+    CHARS_PER_ENTRY,
+    STEP_COST,
+    AddressesOf,
+    ReportReader,
+)
+from waypost._compat.xds.schema import parse
 from waypost._server.runtime.chunking import Steps
 
 _Attempt = tuple[Target, str, int]

@@ -23,16 +23,16 @@ from typing import Any, Final
 
 import click
 
+from waypost._base.net.host_port import join_host_port, parse_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.terminal import warn
+from waypost._base.protocol.access.certificates import generate_key, key_pem, signing_request
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.identities import sha256_of
 from waypost._cli.options import SERVER_DEFAULT, is_given
 from waypost._client.admin import read_certificate
 from waypost._compat.xds.nodes import NAMESPACE_PREFIX
 from waypost._compat.xds.options import XDS_PORT, XDS_TLS_PORT
-from waypost._net.host_port import join_host_port, parse_host_port
-from waypost._net.ip import is_loopback
-from waypost._os.terminal import warn
-from waypost._protocol.access.certificates import generate_key, key_pem, signing_request
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.identities import sha256_of
 from waypost._server.pki.private_files import replace_private
 from waypost.model import validate_namespace
 

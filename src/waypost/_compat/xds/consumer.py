@@ -11,9 +11,9 @@ know its consumers for three purposes:
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from waypost._base.protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._compat.xds.stream import XdsStream
 from waypost._compat.xds.subscription import Receipt, Subscription
-from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.needs import RESOLVE
 from waypost._server.registry.auth.principals import Principal, identity_name

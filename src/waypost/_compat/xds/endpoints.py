@@ -25,12 +25,12 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.net.name_caches import name_cache
+from waypost._base.protocol.calls.destinations import GrpcPort, destination_of
+from waypost._base.protocol.routing.offers import Candidate, candidate_of
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.schemes import declares_tls
 from waypost._compat.xds.names import sub_zone_of
-from waypost._net.name_caches import name_cache
-from waypost._protocol.calls.destinations import GrpcPort, destination_of
-from waypost._protocol.routing.offers import Candidate, candidate_of
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.schemes import declares_tls
 from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Instance, Record

@@ -15,8 +15,8 @@ from typing import Final
 import grpc
 import grpc.aio
 
+from waypost._base.net.host_port import join_host_port
 from waypost._compat.xds.limits import XDS_REQUEST_BYTES_MAX
-from waypost._net.host_port import join_host_port
 from waypost._server.api.http_server.errors import ERROR_HEADER, code_of
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.registry.auth.unread import UNREAD_BYTES_MAX, WRITE_BUFFER_BYTES

@@ -13,10 +13,10 @@ See "LRS" in gRFC A27, and Envoy's ``lrs.proto`` and ``load_report.proto``.
 from collections.abc import Iterator
 from typing import Any, Final
 
+from waypost._base.protocol.reports.statuses import UNKNOWN
 from waypost._compat.xds.names import version_in
 from waypost._compat.xds.report_reader import CHARS_PER_ENTRY, STEP_COST, ReportReader
 from waypost._compat.xds.schema import duration, encode, parse
-from waypost._protocol.reports.statuses import UNKNOWN
 from waypost.errors import Invalid
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Final, Literal
 from urllib.parse import quote, unquote
 
-from waypost._net.name_caches import name_cache
+from waypost._base.net.name_caches import name_cache
 from waypost._server.registry.namespaces import full_name, short_name
 from waypost.errors import Invalid
 from waypost.model import ServiceName, dotted_name, validate_service

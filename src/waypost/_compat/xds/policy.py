@@ -21,16 +21,16 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from waypost._balance.outliers import EJECTED_NS, EJECTED_NS_MAX
-from waypost._compat.xds.names import GRPC, HTTP1, HTTP2, Variant
-from waypost._compat.xds.schema import Message, class_of, duration, pack
-from waypost._protocol.calls.call_settings import (
+from waypost._base.protocol.calls.call_settings import (
     CALLER_KEY,
     DEFAULT_MAX_ATTEMPTS,
     IDEMPOTENT_METHODS,
     CallSettings,
     PolicyName,
 )
+from waypost._client.balance.outliers import EJECTED_NS, EJECTED_NS_MAX
+from waypost._compat.xds.names import GRPC, HTTP1, HTTP2, Variant
+from waypost._compat.xds.schema import Message, class_of, duration, pack
 
 _PICKS_PER_RETRY: Final = 20
 """How often a retry picks again to find another instance, which may have only a small share."""

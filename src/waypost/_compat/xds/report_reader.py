@@ -8,10 +8,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar, Final
 
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import TrafficReport, TrafficSource
 from waypost._compat.xds.messages import client_of, namespace_in
 from waypost._compat.xds.names import full_resource, service_of
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import TrafficReport, TrafficSource
 from waypost._server.features.traffic.gateway_reports import ServiceAddresses
 from waypost._server.runtime.chunking import Steps
 from waypost.model import ServiceName

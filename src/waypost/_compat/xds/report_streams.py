@@ -31,12 +31,12 @@ from typing import Final, cast
 
 import grpc.aio
 
+from waypost._base.protocol.reports.traffic import CONSUMER_CHARS_MAX, REPORT_BYTES_MAX
 from waypost._compat.xds.access_logs import AccessLogs
 from waypost._compat.xds.consumer import AdmittedClient
 from waypost._compat.xds.load_reports import LoadReports
 from waypost._compat.xds.report_reader import ReportReader
 from waypost._compat.xds.streams import STREAMS_MAX
-from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX, REPORT_BYTES_MAX
 from waypost._server.features.container import Features
 from waypost._server.features.traffic.gateway_reports import ServiceAddresses
 from waypost._server.features.traffic.report_limits import INTERVAL_S_MAX

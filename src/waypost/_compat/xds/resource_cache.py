@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._compat.xds.endpoints import numeric
 from waypost._compat.xds.names import (
     GRPC,
@@ -47,7 +48,6 @@ from waypost._compat.xds.resources import (
     assignments_of,
     encode_resource,
 )
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import at_once, in_slices, is_large
 from waypost.model import Revision, ServiceName

@@ -21,14 +21,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.net.name_caches import name_cache
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._compat.xds import policy
 from waypost._compat.xds.endpoints import Locality, XdsEndpoint, localities_of
 from waypost._compat.xds.names import GRPC, HTTP1, ROUTE_PREFIX, name_of, variant_of
 from waypost._compat.xds.policy import envoy_routes, grpc_hash_policy, grpc_routes
 from waypost._compat.xds.schema import ANY, TYPE_PREFIX, Message, class_of, encode, pack
-from waypost._net.name_caches import name_cache
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record, ServiceName
 

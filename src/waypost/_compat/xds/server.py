@@ -23,6 +23,14 @@ import grpc.aio
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
+from waypost._base.net.host_port import split_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.certificates import (
+    SigningKey,
+    is_signed_by,
+    registry_certificate,
+)
+from waypost._base.protocol.access.credentials import AuthMode
 from waypost._compat.xds.consumer import AdmittedClient, XdsConsumer
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.front import INNER_HOST, Front, FrontClient
@@ -41,10 +49,6 @@ from waypost._compat.xds.sotw import SotwStream
 from waypost._compat.xds.stream_handler import StreamHandler, Versions
 from waypost._compat.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._compat.xds.tunnel import TunneledCall, TunnelProtocol
-from waypost._net.host_port import split_host_port
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.certificates import SigningKey, is_signed_by, registry_certificate
-from waypost._protocol.access.credentials import AuthMode
 from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.http_server.validation import sender_of
 from waypost._server.features.agents.sessions import ForwardingAgent

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Final, cast
 
+from waypost._base.protocol.native.wire import Resolve
 from waypost._compat.xds.consumer import AdmittedClient, XdsConsumer
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.grpc_server import Context, room_for
@@ -28,7 +29,6 @@ from waypost._compat.xds.resources import Kind, Response
 from waypost._compat.xds.sotw import SotwStream
 from waypost._compat.xds.streams import XdsStreams
 from waypost._compat.xds.tunnel import TunneledCall
-from waypost._protocol.native.wire import Resolve
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView

@@ -18,9 +18,9 @@ import grpc
 import grpc.aio
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.native.frames import HANDSHAKE_BYTES_MAX
 from waypost._compat.xds.limits import XDS_REQUEST_BYTES_MAX
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.api.http_server.errors import ERROR_HEADER
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker

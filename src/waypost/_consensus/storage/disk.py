@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from waypost._os.file_locks import try_lock
-from waypost._os.files import (
+from waypost._base.os.file_locks import try_lock
+from waypost._base.os.files import (
     File,
     create_directory,
     open_directory,

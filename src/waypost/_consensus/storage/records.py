@@ -24,6 +24,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
 from waypost._consensus.core.contract import HardState, SnapshotMeta
 from waypost._consensus.core.entry import (
     HEADER_BYTES,
@@ -38,7 +39,6 @@ from waypost._consensus.core.entry import (
     payload_is_whole,
 )
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
-from waypost._decoding import UNDECODABLE
 from waypost.errors import unsupported_format
 
 SECTOR = 512

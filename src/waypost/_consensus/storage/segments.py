@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 
+from waypost._base.os.files import File
 from waypost._consensus.core.contract import HardState, Index, Nid, SnapshotMeta
 from waypost._consensus.storage.batches import StoredBatch
 from waypost._consensus.storage.disk import NO_ROOM, Disk, discard
@@ -44,7 +45,6 @@ from waypost._consensus.storage.records import (
     require_format,
 )
 from waypost._consensus.storage.recovery import Segment
-from waypost._os.files import File
 from waypost.errors import Invalid, ReadOnly, StorageFailed
 
 NEWEST = "newest-"

@@ -25,11 +25,11 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.files import File
 from waypost._consensus.core.contract import Ballot, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.disk import NO_ROOM, Disk, discard
-from waypost._decoding import UNDECODABLE
-from waypost._os.files import File
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
 RETAINED_SNAPSHOTS = 2

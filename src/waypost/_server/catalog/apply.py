@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import MethodType
 from typing import Any, Final, cast, get_type_hints
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     ActFor,
     Command,
     LogBatch,
@@ -17,8 +17,8 @@ from waypost._protocol.native.commands import (
     RaiseVersion,
     Refused,
 )
-from waypost._protocol.versioned import as_of
-from waypost._protocol.versions import NEWEST, V2
+from waypost._base.protocol.versioned import as_of
+from waypost._base.protocol.versions import NEWEST, V2
 from waypost._server.catalog import transactions
 from waypost._server.catalog.access import identities, token_expiry, trust, trust_rules, workloads
 from waypost._server.catalog.access.permissions import needs_identity

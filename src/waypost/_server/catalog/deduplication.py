@@ -32,8 +32,15 @@ from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
-from waypost._protocol.native.commands import ActFor, Command, LogBatch, Origin, Outcome, Refused
-from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
+from waypost._base.protocol.native.commands import (
+    ActFor,
+    Command,
+    LogBatch,
+    Origin,
+    Outcome,
+    Refused,
+)
+from waypost._base.protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost._server.indexes import add_count
 from waypost._server.tenants import tenant_of
 from waypost.errors import TooOld, shortened

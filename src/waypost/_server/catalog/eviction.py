@@ -3,7 +3,7 @@
 An instance falls silent when its connection breaks, its lease or TTL check expires, its agent's
 session expires, a probe cannot reach it or times out (see ``review_timeouts``), or a backup
 restores it. A silent instance gets calls only if no heard one can replace it (see
-``_protocol.routing.offers``).
+``_base.protocol.routing.offers``).
 
 A silent provider may only have lost its route to the registry. The table therefore keeps an
 instance while its service cannot do without it. The state of other services does not matter.
@@ -23,8 +23,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.routing.preference import tier_of
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.preference import tier_of
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost.model import Record, Silence, is_resolvable
 
 HOLD_MS: Final = 3_600_000

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     ActFor,
     Command,
     Register,

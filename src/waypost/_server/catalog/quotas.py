@@ -25,9 +25,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import OPERATOR, Quota, may_register
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import OPERATOR, Quota, may_register
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import (
     ActFor,
     Apply,
     Attach,
@@ -49,8 +49,8 @@ from waypost._protocol.native.commands import (
     SetRouting,
     Transact,
 )
-from waypost._protocol.native.declarations import NAMED_KINDS, Entry, EntryChange
-from waypost._protocol.versioned import encoded_size
+from waypost._base.protocol.native.declarations import NAMED_KINDS, Entry, EntryChange
+from waypost._base.protocol.versioned import encoded_size
 from waypost._server.catalog.configuration.declarations import applicant_of, plan, resource_of
 from waypost._server.catalog.instances.checks import CHECKS_MAX
 from waypost._server.catalog.instances.nodes import NODES_MAX

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost.model import Instance, InstanceId, Record, ServiceName
 
 Row = bytes

@@ -16,9 +16,9 @@ from zlib import crc32
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.versioned import encode_as_of
-from waypost._protocol.versions import NEWEST
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.versioned import encode_as_of
+from waypost._base.protocol.versions import NEWEST
 from waypost._server.catalog.history import CHANGES_MAX
 from waypost._server.catalog.snapshots.frames import MAGIC, FormatPrefix, Frame, damaged
 from waypost._server.catalog.snapshots.loader import SnapshotLoader

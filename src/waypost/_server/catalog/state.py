@@ -4,14 +4,14 @@ from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
-from waypost._protocol.access.credentials import AuthMode
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.native.applications import ApplicationRecord
-from waypost._protocol.native.commands import ActFor, Command, Outcome, Suspect
-from waypost._protocol.native.declarations import Entry, EntryChange
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.access.credentials import AuthMode
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._base.protocol.health_checks import CheckState, NodeName
+from waypost._base.protocol.native.applications import ApplicationRecord
+from waypost._base.protocol.native.commands import ActFor, Command, Outcome, Suspect
+from waypost._base.protocol.native.declarations import Entry, EntryChange
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.versions import NEWEST
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import Author, EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._base.protocol.native.commands import (
     CheckKey,
     Deregister,
     DropCheck,
@@ -32,7 +32,7 @@ from waypost._protocol.native.commands import (
     Register,
     Transact,
 )
-from waypost._protocol.versioned import encode_as_of
+from waypost._base.protocol.versioned import encode_as_of
 from waypost._server.catalog.instances.checks import drop_check, put_check
 from waypost._server.catalog.instances.nodes import drop_node, put_node
 from waypost._server.catalog.instances.registrations import deregister, register

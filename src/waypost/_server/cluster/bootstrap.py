@@ -25,17 +25,17 @@ from typing import Final, NamedTuple, cast
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.net.host_names import connect_to_any, server_names
+from waypost._base.net.host_port import split_host_port
+from waypost._base.os.rng import random
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
+from waypost._base.protocol.versions import NEWEST
 from waypost._client.link.connection import error_of
 from waypost._client.link.node_tls import connect_to_node
 from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
-from waypost._decoding import UNDECODABLE
-from waypost._net.host_names import connect_to_any, server_names
-from waypost._net.host_port import split_host_port
-from waypost._os.rng import random
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
-from waypost._protocol.versions import NEWEST
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials, require_secret
 from waypost._server.pki.operator_token import operator_of
 from waypost._server.runtime.tasks import cancel_all

@@ -3,14 +3,14 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from waypost._consensus.core.epoch import Peer
-from waypost._consensus.epochs.member import MemberStatus
-from waypost._protocol.native.admin_wire import (
+from waypost._base.protocol.native.admin_wire import (
     UNREACHABLE,
     ClusterState,
     MemberView,
 )
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.problems import NodeProblem
+from waypost._consensus.core.epoch import Peer
+from waypost._consensus.epochs.member import MemberStatus
 from waypost._server.cluster.client_counts import ReadyLearner
 from waypost._server.cluster.engine_factory import ETCD
 from waypost._server.cluster.security import TrustedNodes

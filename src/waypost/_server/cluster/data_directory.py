@@ -27,9 +27,9 @@ lazy import pwd
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import LOCK_NAME, Disk, ReadOnlyDisk, RealDisk
-from waypost._decoding import UNDECODABLE
 from waypost._server.pki.node_keys import KEYS
 from waypost._server.registry.audit.trail import FOLDER as AUDIT
 from waypost.errors import CorruptData, Invalid, StorageFailed, unsupported_format

@@ -8,10 +8,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from waypost._base.os.rng import random
+from waypost._base.protocol.versions import V1
 from waypost._consensus.core.contract import Boot
 from waypost._consensus.core.epoch import Epoch
-from waypost._os.rng import random
-from waypost._protocol.versions import V1
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.data_directory import (
     generate_nid,

@@ -3,6 +3,8 @@
 from collections.abc import Callable
 from typing import Final
 
+from waypost._base.os.rng import random
+from waypost._base.protocol.versions import V3
 from waypost._consensus.core.contract import Boot, Core
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.paxos import PaxosCore
@@ -11,8 +13,6 @@ from waypost._consensus.core.replicated import ReplicatedCore
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member
-from waypost._os.rng import random
-from waypost._protocol.versions import V3
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.engine.etcd.epoch_connection import EtcdLogs
 from waypost._server.engine.member_engine import MemberEngine

@@ -15,11 +15,11 @@ import asyncio
 import logging
 from itertools import count
 
+from waypost._base.os.rng import random
+from waypost._base.protocol.access.certificates import signing_request
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.access.identities import sha256_of
 from waypost._client.link.retry import BACKOFF
-from waypost._os.rng import random
-from waypost._protocol.access.certificates import signing_request
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.access.identities import sha256_of
 from waypost._server.cluster.bootstrap import redeem_invite
 from waypost._server.cluster.data_directory import (
     DirectoryIdentity,

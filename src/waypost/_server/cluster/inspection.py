@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.native.commands import decode_batch
+from waypost._base.protocol.versions import V1
 from waypost._consensus.core.contract import NO_SNAPSHOT, Boot
 from waypost._consensus.core.entry import KIND_BATCH, Ballot, Index
 from waypost._consensus.core.epoch import Epoch
@@ -19,9 +22,6 @@ from waypost._consensus.storage.disk import ReadOnlyDisk
 from waypost._consensus.storage.records import BODY_START, SegmentHead, decode_head, require_format
 from waypost._consensus.storage.restart import recover_directory
 from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_snapshot_info
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.native.commands import decode_batch
-from waypost._protocol.versions import V1
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.catalog.snapshot_format import digest, load

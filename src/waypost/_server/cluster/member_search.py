@@ -16,8 +16,8 @@ import ssl
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, NamedTuple
 
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._consensus.core.epoch import Peer
-from waypost._protocol.native.frames import encode_frame
 from waypost._server.cluster.bootstrap import send_request
 from waypost._server.cluster.second_registry import CLAIM_EVERY_S, send_claim
 from waypost._server.engine.member_engine import MemberEngine

@@ -16,9 +16,9 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState
 from waypost._consensus.core.epoch import Peer
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
 from waypost._server.cluster.cluster_status import AWAY_NS, ClusterStatus, peer_of
 from waypost._server.cluster.engine_factory import ALONE, ETCD
 from waypost._server.cluster.leadership import (

@@ -4,9 +4,9 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.access.connection_string import ConnectionString
+from waypost._base.protocol.member_names import validate_member_name
 from waypost._consensus.core.settings import LAN, Settings
-from waypost._protocol.access.connection_string import ConnectionString
-from waypost._protocol.member_names import validate_member_name
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Invalid
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from waypost._protocol.native.provider_wire import Drained
+from waypost._base.protocol.native.provider_wire import Drained
 from waypost._server.cluster.client_counts import MISSING_NS
 from waypost._server.cluster.peer_calls import (
     RESPONSE_TIMEOUT_S,

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._balance._averages import median
+from waypost._base.protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
+from waypost._client.balance._averages import median
 from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
 from waypost._server.cluster.cluster_status import AWAY_NS
 from waypost._server.cluster.peer_calls import PeerCalls
 from waypost._server.engine.member_engine import MemberEngine

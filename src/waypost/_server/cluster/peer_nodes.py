@@ -7,12 +7,12 @@ from collections.abc import Callable, Coroutine, Iterable
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
+from waypost._base.protocol.native.provider_wire import Drained
+from waypost._base.protocol.versions import Build
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
-from waypost._protocol.native.provider_wire import Drained
-from waypost._protocol.versions import Build
 from waypost._server.cluster.client_counts import ClientCounts
 from waypost._server.cluster.cluster_status import ClusterStatus
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication

@@ -14,16 +14,16 @@ from pathlib import Path
 
 import msgspec
 
+from waypost._base.os.files import create_directory, sync_to_disk
+from waypost._base.protocol.member_names import validate_member_name
+from waypost._base.protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord
+from waypost._base.protocol.versioned import as_of
 from waypost._consensus.core.contract import NO_BALLOT, HardState, SnapshotMeta, Write
 from waypost._consensus.core.entry import KIND_BATCH, Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.disk import ReadOnlyDisk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
 from waypost._consensus.storage.wal import Wal
-from waypost._os.files import create_directory, sync_to_disk
-from waypost._protocol.member_names import validate_member_name
-from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord
-from waypost._protocol.versioned import as_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.snapshots.restores import renumber, unused_revision
 from waypost._server.catalog.state import Catalog, StoredApplication

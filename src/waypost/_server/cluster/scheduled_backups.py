@@ -17,9 +17,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from waypost._os.files import create_directory, sync_to_disk
-from waypost._protocol.native.diagnostics import BackupSchedule
-from waypost._protocol.problems import NodeProblem
+from waypost._base.os.files import create_directory, sync_to_disk
+from waypost._base.protocol.native.diagnostics import BackupSchedule
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
 from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
 from waypost._server.registry.metrics import Metric, metric

@@ -18,11 +18,11 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._base.net.host_names import connect_to_any, server_names
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native.frames import encode_frame
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.storage.disk import Disk
-from waypost._net.host_names import connect_to_any, server_names
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native.frames import encode_frame
-from waypost._protocol.problems import NodeProblem
 from waypost._server.cluster.bootstrap import StartupConnection
 from waypost._server.cluster.data_directory import (
     DirectoryIdentity,

@@ -25,11 +25,17 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.access.certificates import key_hash, requested_key
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.member_names import validate_member_name
+from waypost._base.protocol.native.commands import (
+    AdmitNode,
+    Command,
+    DismissNode,
+    RotateSecret,
+    Secure,
+)
 from waypost._consensus.core.epoch import Epoch
-from waypost._protocol.access.certificates import key_hash, requested_key
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.member_names import validate_member_name
-from waypost._protocol.native.commands import AdmitNode, Command, DismissNode, RotateSecret, Secure
 from waypost._server.cluster.peer_calls import STAGE, PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret

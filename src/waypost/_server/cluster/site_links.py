@@ -22,13 +22,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.wire import NodeStatus
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
 from waypost._client.settings.options import ConnectOptions
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.native import wire
-from waypost._protocol.native.wire import NodeStatus
 from waypost._server.cluster.site_updates import SiteUpdater
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node

@@ -22,10 +22,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.routing.rules import RoutingRule, validate_rule
+from waypost._base.protocol.routing.unconfirmed import HOLD_MAX_S, is_awaited
 from waypost._client.consumer.view import HOLD_S
-from waypost._protocol.native import wire
-from waypost._protocol.routing.rules import RoutingRule, validate_rule
-from waypost._protocol.routing.unconfirmed import HOLD_MAX_S, is_awaited
 from waypost._server.registry.sites.site import Rules, Site, Updates
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid

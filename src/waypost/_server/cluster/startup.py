@@ -20,15 +20,15 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from waypost._base.net.host_port import split_host_port
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.rng import random
+from waypost._base.protocol.versions import NEWEST, V1
 from waypost._consensus.core.contract import Boot
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import NO_ROOM, Disk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
-from waypost._net.host_port import split_host_port
-from waypost._net.ip import is_loopback
-from waypost._os.rng import random
-from waypost._protocol.versions import NEWEST, V1
 from waypost._server.catalog.snapshot_format import load
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.bootstrap import BootstrapResult, NewNode, find_cluster

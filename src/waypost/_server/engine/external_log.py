@@ -7,9 +7,9 @@ both protocols.
 from collections.abc import Iterator
 from typing import Protocol
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.member import MemberStatus
-from waypost._protocol.problems import NodeProblem
 
 
 class ExternalLog(Protocol):

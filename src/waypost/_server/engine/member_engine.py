@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.core.contract import FOREVER, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
-from waypost._protocol.problems import NodeProblem
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_runner import RECOVERING, MemberRunner
 from waypost._server.engine.member_time import MemberTime

@@ -5,12 +5,12 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Concatenate, Final
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.core.contract import Done, SnapshotMeta, Write
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
-from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs

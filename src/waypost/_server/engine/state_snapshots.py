@@ -18,12 +18,12 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.core.contract import SnapshotMeta
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.driver import Driver
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
-from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.state import Catalog
 from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.registry.engine import Sink

@@ -15,12 +15,12 @@ from urllib.parse import urlsplit
 
 lazy import grpc
 
-from waypost._net.host_names import server_names
-from waypost._net.host_port import join_host_port
-from waypost._net.tls import load_chain
-from waypost._os.renewable import Renewable
+from waypost._base.net.host_names import server_names
+from waypost._base.net.host_port import join_host_port
+from waypost._base.net.tls import load_chain
+from waypost._base.os.renewable import Renewable
+from waypost._base.user_files import read_user_file
 from waypost._server.etcd_client.settings import EtcdSettings
-from waypost._user_files import read_user_file
 from waypost.errors import (
     Invalid,
     TimedOut,

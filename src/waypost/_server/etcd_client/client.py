@@ -19,8 +19,8 @@ from typing import Final
 
 lazy import grpc
 
-from waypost._net.backoff import Backoff
-from waypost._os.rng import random
+from waypost._base.net.backoff import Backoff
+from waypost._base.os.rng import random
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.channels import Channels, call_metadata, messages_of
 from waypost._server.etcd_client.settings import EtcdSettings

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._net.protobuf import FieldValues, chosen, message, number, octets
+from waypost._base.net.protobuf import FieldValues, chosen, message, number, octets
 
 TXN: Final = "/etcdserverpb.KV/Txn"
 RANGE: Final = "/etcdserverpb.KV/Range"

@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from waypost._protocol.native.application_requests import validate_put_application
-from waypost._protocol.native.applications import ApplicationRecord, ApplicationState
-from waypost._protocol.native.commands import PutApplication
-from waypost._protocol.native.configuration import validate_source
+from waypost._base.protocol.native.application_requests import validate_put_application
+from waypost._base.protocol.native.applications import ApplicationRecord, ApplicationState
+from waypost._base.protocol.native.commands import PutApplication
+from waypost._base.protocol.native.configuration import validate_source
 from waypost._server.catalog.configuration.applications import has_room, replicas_of
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants
 from waypost._server.registry.operations.node_registry import NodeRegistry

@@ -11,17 +11,17 @@ from typing import Final, assert_never
 
 import msgspec
 
-from waypost._protocol.access.identities import ANY_NAMESPACE
-from waypost._protocol.access.key_names import full_key, short_key
-from waypost._protocol.check_validation import (
+from waypost._base.protocol.access.identities import ANY_NAMESPACE
+from waypost._base.protocol.access.key_names import full_key, short_key
+from waypost._base.protocol.check_validation import (
     validate_check,
     validate_check_id,
     validate_node,
     validate_node_name,
 )
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.instance_address import refuse_mtls_key
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.field_limits import validate_fields
+from waypost._base.protocol.instance_address import refuse_mtls_key
+from waypost._base.protocol.native.commands import (
     CheckKey,
     Command,
     DropKey,

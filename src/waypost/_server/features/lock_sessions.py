@@ -9,9 +9,9 @@ node, and take the lease over if the node is lost.
 import secrets
 import uuid
 
-from waypost._protocol.access.key_names import full_key
-from waypost._protocol.health_checks import ALIVE, NodeName, agent_session
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.key_names import full_key
+from waypost._base.protocol.health_checks import ALIVE, NodeName, agent_session
+from waypost._base.protocol.native.commands import (
     Attach,
     CloseLockSession,
     Command,

@@ -13,25 +13,30 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.identities import OPERATOR
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.access.identities import OPERATOR
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import (
     DrainHost,
     OperatorValues,
     Override,
     OverrideField,
     Register,
 )
-from waypost._protocol.native.provider_wire import Drained
-from waypost._protocol.overrides import (
+from waypost._base.protocol.native.provider_wire import Drained
+from waypost._base.protocol.overrides import (
     REASON_CHARS_MAX,
     HostDrain,
     InstanceOverride,
     OverrideList,
     is_maintenance,
 )
-from waypost._protocol.routing.fallbacks import NO_FALLBACK, Fallback, drain_warning, fallback_of
+from waypost._base.protocol.routing.fallbacks import (
+    NO_FALLBACK,
+    Fallback,
+    drain_warning,
+    fallback_of,
+)
 from waypost._server.catalog.access.grants import may_operate, may_request
 from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.instances.overrides import expiry_ms

@@ -18,22 +18,22 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from waypost._os.terminal import visible
-from waypost._protocol.native.applications import (
+from waypost._base.os.terminal import visible
+from waypost._base.protocol.native.applications import (
     ApplicationRecord,
     Confirmation,
     Supersession,
     identity_of,
     supersession_of,
 )
-from waypost._protocol.native.standing import (
+from waypost._base.protocol.native.standing import (
     REASONS,
     FailedStart,
     Standing,
     StandingRequest,
     way_back,
 )
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.registry.auth.principals import principal_of
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import listed

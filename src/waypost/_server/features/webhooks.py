@@ -7,11 +7,11 @@ check reveals too. Redirects are not followed, because they would send the body 
 
 from typing import Final
 
-from waypost._probes.dialing import NotDialled
-from waypost._probes.probe import Probes, endpoint_of
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.check_validation import validate_check
-from waypost._protocol.health_checks import Check
+from waypost._base.protocol.check_validation import validate_check
+from waypost._base.protocol.health_checks import Check
+from waypost._client.probes.dialing import NotDialled
+from waypost._client.probes.probe import Probes, endpoint_of
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.transport.dialer import Dialer
 from waypost.errors import Invalid, Unavailable
 from waypost.model._limits import TARGET_CHARS_MAX

@@ -7,8 +7,8 @@ from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._protocol.access import certificates
-from waypost._protocol.access.credentials import (
+from waypost._base.protocol.access import certificates
+from waypost._base.protocol.access.credentials import (
     HEX_DIGITS_MIN,
     INVITE_PREFIX,
     SECRET_BYTES,
@@ -17,7 +17,7 @@ from waypost._protocol.access.credentials import (
     secret_text,
     without_misplaced_secret,
 )
-from waypost._user_files import read_user_file
+from waypost._base.user_files import read_user_file
 from waypost.errors import Invalid
 
 _PREFIX: Final = "wps_"

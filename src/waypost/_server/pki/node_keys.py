@@ -26,8 +26,8 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from waypost._net.tls import load_chain
-from waypost._protocol.access.certificates import (
+from waypost._base.net.tls import load_chain
+from waypost._base.protocol.access.certificates import (
     generate_key,
     key_hash,
     key_pem,

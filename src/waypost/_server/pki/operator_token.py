@@ -11,7 +11,7 @@ import hmac
 from collections.abc import Iterable
 from typing import Final
 
-from waypost._protocol.access.credentials import OPERATOR_TOKEN
+from waypost._base.protocol.access.credentials import OPERATOR_TOKEN
 
 NO_USER: Final = 0xFFFF_FFFF
 """The user id in a token that was created from the cluster secret rather than for an OS user."""

@@ -4,7 +4,7 @@ import os
 import secrets
 from pathlib import Path
 
-from waypost._os.files import (
+from waypost._base.os.files import (
     create_directory,
     open_file,
     sync_file,

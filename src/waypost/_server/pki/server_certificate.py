@@ -17,16 +17,16 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._net.tls import load_chain
-from waypost._protocol.access.certificates import (
+from waypost._base.net.tls import load_chain
+from waypost._base.protocol.access.certificates import (
     generate_key,
     key_pem,
     registry_certificate,
     server_certificate,
 )
-from waypost._protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
+from waypost._base.protocol.problems import CLOCK_POOR_S, NodeProblem, Severity
+from waypost._base.user_files import read_user_file
 from waypost._server.pki.node_keys import NodeKeys
-from waypost._user_files import read_user_file
 from waypost.errors import Invalid
 
 log = logging.getLogger("waypost.server")

@@ -3,11 +3,11 @@
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.commands import Command, Outcome, RaiseVersion
-from waypost._protocol.native.provider_wire import Outcomes
-from waypost._protocol.problems import NodeProblem
-from waypost._protocol.versions import NEWEST, Build
+from waypost._base.protocol.exact_version import exact_version
+from waypost._base.protocol.native.commands import Command, Outcome, RaiseVersion
+from waypost._base.protocol.native.provider_wire import Outcomes
+from waypost._base.protocol.problems import NodeProblem
+from waypost._base.protocol.versions import NEWEST, Build
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Rejected, WaypostError

@@ -11,8 +11,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._balance.explanation import Choice
-from waypost._protocol.native.diagnostics import TrafficFigures
+from waypost._base.protocol.native.diagnostics import TrafficFigures
+from waypost._client.balance.explanation import Choice
 from waypost._server.indexes import discard_from
 from waypost._server.tenants import SharedLimit
 from waypost.errors import Invalid

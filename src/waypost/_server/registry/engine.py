@@ -13,8 +13,8 @@ from typing import Protocol
 
 import msgspec
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.epochs.step import MemberStatus
-from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.consensus_trace import ConsensusTrace
 from waypost.errors import WaypostError

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.access.credentials import DNS
-from waypost._protocol.access.identities import IMPLIED, Grants, Identity, sha256_of
+from waypost._base.protocol.access.credentials import DNS
+from waypost._base.protocol.access.identities import IMPLIED, Grants, Identity, sha256_of
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.registry.auth.principals import Principal, identity_grants
 from waypost.model import (

@@ -13,9 +13,9 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from waypost._protocol.native.commands import Command
-from waypost._protocol.native.provider_wire import Outcomes
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.native.commands import Command
+from waypost._base.protocol.native.provider_wire import Outcomes
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.pki.node_keys import NodeKeys

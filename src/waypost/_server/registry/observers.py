@@ -7,7 +7,7 @@ cache is then emptied, a watcher gets a snapshot, and a listener gets the change
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
-from waypost._net.name_caches import trim_name_caches
+from waypost._base.net.name_caches import trim_name_caches
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.consumers import Consumers
 from waypost._server.registry.reads.key_waits import KeyWaits

@@ -7,10 +7,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
+from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
+from waypost._base.protocol.native.provider_wire import Drained
+from waypost._base.protocol.versions import Build
 from waypost._consensus.epochs.peer_messages import PeerMessage
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
-from waypost._protocol.native.provider_wire import Drained
-from waypost._protocol.versions import Build
 from waypost._server.transport.peer_frames import Admitted, Invited
 from waypost.errors import Invalid, Rejected, Unavailable
 

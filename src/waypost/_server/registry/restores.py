@@ -13,8 +13,8 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.native.commands import MarkRestored, Outcome
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.native.commands import MarkRestored, Outcome
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.catalog.rows import Row, confirmed, unpack
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError

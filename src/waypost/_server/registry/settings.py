@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.calls.service_hosts import DEFAULT_SITE
+from waypost._base.protocol.calls.service_hosts import DEFAULT_SITE
 from waypost._server.catalog.eviction import HOLD_MS
 
 KEYS_BYTES_MAX: Final = 256 << 20

@@ -24,8 +24,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from waypost._os.log_limit import LogLimit
-from waypost._protocol.problems import NodeProblem, Severity
+from waypost._base.os.log_limit import LogLimit
+from waypost._base.protocol.problems import NodeProblem, Severity
 from waypost.errors import WaypostError
 from waypost.model._names import command_argument
 

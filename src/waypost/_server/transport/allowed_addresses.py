@@ -24,9 +24,9 @@ from ipaddress import (
 )
 from typing import Final, Literal
 
-from waypost._net.ip import is_loopback, read_address
-from waypost._net.name_caches import name_cache
-from waypost._probes.dialing import is_never_allowed
+from waypost._base.net.ip import is_loopback, read_address
+from waypost._base.net.name_caches import name_cache
+from waypost._client.probes.dialing import is_never_allowed
 from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network

@@ -18,9 +18,9 @@ import socket
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final
 
-from waypost._net.host_names import HostNames, address_family, try_each
-from waypost._net.ip import Address, is_loopback, read_address
-from waypost._probes.dialing import NotDialled
+from waypost._base.net.host_names import HostNames, address_family, try_each
+from waypost._base.net.ip import Address, is_loopback, read_address
+from waypost._client.probes.dialing import NotDialled
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses

@@ -13,8 +13,8 @@ import os
 import time
 from typing import Final
 
-from waypost._os.log_limit import LogLimit
-from waypost._os.open_files import files_max
+from waypost._base.os.log_limit import LogLimit
+from waypost._base.os.open_files import files_max
 
 log = logging.getLogger("waypost.server")
 

@@ -7,7 +7,7 @@ names must not block the checks of the others, so each lookup counts toward an a
 from collections import Counter
 from typing import Final, NamedTuple
 
-from waypost._net.host_names import NAMES_MAX, THREADS_MAX, LookupPolicy
+from waypost._base.net.host_names import NAMES_MAX, THREADS_MAX, LookupPolicy
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
 

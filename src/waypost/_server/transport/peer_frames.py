@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.native.commands import Origin, Outcome
-from waypost._protocol.versions import Build
+from waypost._base.protocol.native.commands import Origin, Outcome
+from waypost._base.protocol.versions import Build
 from waypost.errors import Invalid, repr_without
 
 PEER_VERSION: Final = 2

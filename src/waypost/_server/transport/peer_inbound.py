@@ -11,8 +11,8 @@ from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 from typing import Final, Protocol
 
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.native.frames import FrameReader
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.native.frames import FrameReader
 from waypost._server.pki.node_keys import PeerCredentials
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import PEER_BYTES_MAX, PeerHello

@@ -15,12 +15,12 @@ from typing import Any, Final, Protocol, cast
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._net.backoff import Backoff
-from waypost._net.host_names import connect_to_any, server_names
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import FrameReader, encode_frame
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.net.backoff import Backoff
+from waypost._base.net.host_names import connect_to_any, server_names
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost._server.pki.node_keys import PeerCredentials, peer_credentials
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import PEER_HELLO, PEER_WELCOME, PeerHello

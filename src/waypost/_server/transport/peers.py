@@ -13,9 +13,9 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._server.pki.node_keys import (
     NodeKeys,
     PeerCredentials,

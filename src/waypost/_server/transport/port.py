@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, cast
 
-from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX
+from waypost._base.protocol.native.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport.tls_listener import (
     BACKLOG,

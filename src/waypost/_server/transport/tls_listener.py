@@ -23,8 +23,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Hashable
 from typing import Final, Literal, NamedTuple
 
-from waypost._net.ip import is_loopback
-from waypost._os.open_files import files_max
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.open_files import files_max
 from waypost._server.indexes import add_count
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE

@@ -13,7 +13,7 @@ from typing import Any, Unpack
 from waypost.integrations._client_patches import switch_patches
 from waypost.integrations._patches import CLIENT_PATCHES, automatic, install_on_import, warn
 from waypost.integrations._servers import patch_servers
-lazy from waypost._lifecycle.observer import stop_signal
+lazy from waypost._client.lifecycle.observer import stop_signal
 lazy from waypost.integrations._options import HookOptions, conceal_registry, validate_hook_options
 lazy from waypost.model import validate_service
 

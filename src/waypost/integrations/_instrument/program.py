@@ -3,7 +3,7 @@
 import os
 import sys
 
-from waypost._connection_files import ADDRESS_VARIABLE, retain_connection_file
+from waypost._base.connection_files import ADDRESS_VARIABLE, retain_connection_file
 from waypost.integrations._instrument import install_patches
 from waypost.integrations._patches import install_on_import
 

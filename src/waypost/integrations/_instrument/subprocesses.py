@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import wraps
 from typing import Any, Final
 
-from waypost._connection_files import (
+from waypost._base.connection_files import (
     ADDRESS_VARIABLE,
     inherited_descriptor,
     retain_connection_file,

@@ -7,8 +7,8 @@ so they must end before it gets the signal.
 from contextlib import closing
 from typing import Any
 
-from waypost._lifecycle.middleware import MeasuredAsgi
-from waypost._lifecycle.sockets import Listening
+from waypost._client.lifecycle.middleware import MeasuredAsgi
+from waypost._client.lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import ObservedRun, announced, wrap
 
 

@@ -14,13 +14,13 @@ import sys
 from functools import partial
 from typing import Any, Final
 
-from waypost._lifecycle.channel import parent_registrars
-from waypost._lifecycle.hook import Hook
-from waypost._lifecycle.observer import Observer, stop_signal
-from waypost._lifecycle.settings import WARN_S, given, hook_key, read_variables
-from waypost._lifecycle.sockets import Listening, descendants, listeners_of, own_listener
-from waypost._os.forks import running_uwsgi
-from waypost._os.threads import Flag, start_thread
+from waypost._base.os.forks import running_uwsgi
+from waypost._base.os.threads import Flag, start_thread
+from waypost._client.lifecycle.channel import parent_registrars
+from waypost._client.lifecycle.hook import Hook
+from waypost._client.lifecycle.observer import Observer, stop_signal
+from waypost._client.lifecycle.settings import WARN_S, given, hook_key, read_variables
+from waypost._client.lifecycle.sockets import Listening, descendants, listeners_of, own_listener
 from waypost.integrations._options import HookOptions, effective_options
 from waypost.integrations._patches import warn
 from waypost.integrations._servers import patch_servers

@@ -8,7 +8,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from waypost._lifecycle.middleware import MeasuredWsgi
+from waypost._client.lifecycle.middleware import MeasuredWsgi
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, wrap
 
 

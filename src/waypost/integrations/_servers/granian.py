@@ -16,11 +16,11 @@ from itertools import pairwise
 from multiprocessing.util import Finalize
 from typing import Any, Final
 
-from waypost._lifecycle.connections import is_closed
-from waypost._lifecycle.lifespan import follow_lifespan
-from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
-from waypost._lifecycle.observer import CallSoon
-from waypost._lifecycle.sockets import Listening
+from waypost._client.lifecycle.connections import is_closed
+from waypost._client.lifecycle.lifespan import follow_lifespan
+from waypost._client.lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
+from waypost._client.lifecycle.observer import CallSoon
+from waypost._client.lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import (
     ObservedRun,
     announced,

@@ -10,13 +10,13 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, Final, NamedTuple, cast
 
-from waypost._lifecycle.channel import parent_registrars
-from waypost._lifecycle.hook import Hook, hooks_in
-from waypost._lifecycle.messages import State
-from waypost._lifecycle.observer import CallSoon, Link, Observer, leave_all, observers
-from waypost._lifecycle.settings import InstanceSettings, hook_key
-from waypost._lifecycle.sockets import Listening
-from waypost._os.safe_logging import never_raises
+from waypost._base.os.safe_logging import never_raises
+from waypost._client.lifecycle.channel import parent_registrars
+from waypost._client.lifecycle.hook import Hook, hooks_in
+from waypost._client.lifecycle.messages import State
+from waypost._client.lifecycle.observer import CallSoon, Link, Observer, leave_all, observers
+from waypost._client.lifecycle.settings import InstanceSettings, hook_key
+from waypost._client.lifecycle.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.integrations._patches import automatic, warn
 

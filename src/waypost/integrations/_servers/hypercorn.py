@@ -16,8 +16,8 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
 
-from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
-from waypost._lifecycle.sockets import Listening
+from waypost._client.lifecycle.middleware import MeasuredAsgi, MeasuredWsgi
+from waypost._client.lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
 
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from waypost._lifecycle.middleware import MeasuredAsgi
-from waypost._lifecycle.sockets import Listening
+from waypost._client.lifecycle.middleware import MeasuredAsgi
+from waypost._client.lifecycle.sockets import Listening
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
 
 

@@ -13,14 +13,14 @@ import signal
 from functools import partial
 from typing import Any, Final
 
-from waypost._lifecycle.channel import parent_registrars
-from waypost._lifecycle.hook import Hook
-from waypost._lifecycle.observer import Observer, leave_all, observers
-from waypost._lifecycle.settings import hook_key
-from waypost._lifecycle.sockets import Listening
-from waypost._lifecycle.stop_signal import c_handler, set_c_handler
-from waypost._os.forks import after_uwsgi_fork, running_uwsgi
-from waypost._os.threads import OsLock, start_thread, unpatched
+from waypost._base.os.forks import after_uwsgi_fork, running_uwsgi
+from waypost._base.os.threads import OsLock, start_thread, unpatched
+from waypost._client.lifecycle.channel import parent_registrars
+from waypost._client.lifecycle.hook import Hook
+from waypost._client.lifecycle.observer import Observer, leave_all, observers
+from waypost._client.lifecycle.settings import hook_key
+from waypost._client.lifecycle.sockets import Listening
+from waypost._client.lifecycle.stop_signal import c_handler, set_c_handler
 from waypost.integrations._servers.hooking import name_of_socket
 
 _HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")

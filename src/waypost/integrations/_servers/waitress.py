@@ -3,7 +3,7 @@
 from contextlib import closing
 from typing import Any
 
-from waypost._lifecycle.middleware import MeasuredWsgi
+from waypost._client.lifecycle.middleware import MeasuredWsgi
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
 
 

@@ -14,17 +14,17 @@ from typing import Any
 from urllib.error import URLError
 from urllib.parse import urlsplit
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._calls.call import SyncCall, shorter
-from waypost._calls.mutual_tls import secured
-from waypost._calls.open_body import OpenBody
-from waypost._calls.redirects import as_called, with_scheme
-from waypost._calls.request import HeaderItems
-from waypost._calls.route import Route
-from waypost._calls.router import CallRouter
-from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
-from waypost._protocol.calls.destinations import Destination, destination_of
+from waypost._base.protocol.calls.call_target import TARGET_HEADER, target_of
+from waypost._base.protocol.calls.destinations import Destination, destination_of
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.calls.call import SyncCall, shorter
+from waypost._client.calls.mutual_tls import secured
+from waypost._client.calls.open_body import OpenBody
+from waypost._client.calls.redirects import as_called, with_scheme
+from waypost._client.calls.request import HeaderItems
+from waypost._client.calls.route import Route
+from waypost._client.calls.router import CallRouter
 from waypost.integrations._urllib.responses import ReportingResponse, begin_response
 
 UrllibOpen = Callable[[Any, bool], Any]

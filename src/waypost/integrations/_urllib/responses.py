@@ -3,7 +3,7 @@
 from http.client import HTTPResponse
 from typing import Any
 
-from waypost._calls.open_body import OpenBody
+from waypost._client.calls.open_body import OpenBody
 
 
 def _reporting_read(name: str) -> Any:

@@ -25,23 +25,23 @@ from aiohttp import (
     hdrs,
 )
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._calls.balancer import (
+from waypost._base.protocol.calls.call_settings import IDEMPOTENT_METHODS
+from waypost._base.protocol.calls.call_target import TARGET_HEADER
+from waypost._base.protocol.calls.destinations import Destination
+from waypost._base.protocol.schemes import TLS_SCHEMES
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.calls.balancer import (
     Balancer,
     router_of,
 )
-from waypost._calls.call import AsyncCall
-from waypost._calls.chosen_proxy import is_chosen
-from waypost._calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_websocket
-from waypost._calls.redirects import as_called, refusal_of_redirect, with_scheme
-from waypost._calls.request import HeaderItems, bytes_of
-from waypost._calls.route import Route
-from waypost._calls.router import CallRouter
-from waypost._protocol.calls.call_settings import IDEMPOTENT_METHODS
-from waypost._protocol.calls.call_target import TARGET_HEADER
-from waypost._protocol.calls.destinations import Destination
-from waypost._protocol.schemes import TLS_SCHEMES
+from waypost._client.calls.call import AsyncCall
+from waypost._client.calls.chosen_proxy import is_chosen
+from waypost._client.calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_websocket
+from waypost._client.calls.redirects import as_called, refusal_of_redirect, with_scheme
+from waypost._client.calls.request import HeaderItems, bytes_of
+from waypost._client.calls.route import Route
+from waypost._client.calls.router import CallRouter
 from waypost.integrations.aiohttp._connections import Attempt, Connector
 from waypost.integrations.aiohttp._internals import call_identity, total_timeout
 from waypost.integrations.aiohttp._redirects import redirected_by, send_to_other_host

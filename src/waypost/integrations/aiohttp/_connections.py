@@ -7,7 +7,7 @@ A request has the instance's address only while it connects, so tracers and midd
 aiohttp keeps the connections to all hosts in one pool. It has two objects for a connection: a
 protocol, which lasts as long as the socket, and a ``Connection``, which lends the protocol to one
 request. A ``ConnectionGroup`` lists the protocols of one instance, so that they can be closed
-together. Each protocol has a ``ConnectionState``, with the facts for ``_calls.reuse``.
+together. Each protocol has a ``ConnectionState``, with the facts for ``_client.calls.reuse``.
 """
 
 import asyncio
@@ -21,14 +21,14 @@ from aiohttp import ClientTimeout
 from aiohttp.connector import Connection
 from yarl import URL
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.pool import ServicePool
-from waypost._calls.call import AsyncCall, shorter
-from waypost._calls.instance_pools import InstancePools
-from waypost._calls.reuse import is_too_old, reuse_of
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.calls.call_target import target_of
-from waypost._protocol.calls.destinations import Destination
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.calls.call_target import target_of
+from waypost._base.protocol.calls.destinations import Destination
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.pool import ServicePool
+from waypost._client.calls.call import AsyncCall, shorter
+from waypost._client.calls.instance_pools import InstancePools
+from waypost._client.calls.reuse import is_too_old, reuse_of
 from waypost.integrations.aiohttp._internals import use_spares
 from waypost.model import Instance
 

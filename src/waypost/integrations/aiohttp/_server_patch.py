@@ -5,16 +5,16 @@ from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 
-from waypost._lifecycle.hook import Hook
-from waypost._lifecycle.load_meter import MeasuredRequest, kind_of, measure_close
-from waypost._lifecycle.sockets import Listening
-from waypost._lifecycle.target_check import (
+from waypost._base.protocol.calls.call_target import MISDIRECTED, TARGET_HEADER
+from waypost._base.protocol.reports.statuses import EXCEPTION, status_of_http
+from waypost._client.lifecycle.hook import Hook
+from waypost._client.lifecycle.load_meter import MeasuredRequest, kind_of, measure_close
+from waypost._client.lifecycle.sockets import Listening
+from waypost._client.lifecycle.target_check import (
     DISCARDED_BYTES_MAX,
     rejected_target,
     rejection_response,
 )
-from waypost._protocol.calls.call_target import MISDIRECTED, TARGET_HEADER
-from waypost._protocol.reports.statuses import EXCEPTION, status_of_http
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, wrap
 
 

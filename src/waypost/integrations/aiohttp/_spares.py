@@ -14,7 +14,7 @@ from typing import Any, Final
 import aiohappyeyeballs
 import aiohttp
 
-from waypost._calls.mutual_tls import MutualTls
+from waypost._client.calls.mutual_tls import MutualTls
 from waypost._client.consumer.spares import (
     RECORD_BYTES,
     Spares,

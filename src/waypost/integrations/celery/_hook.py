@@ -2,7 +2,7 @@
 
 from typing import Unpack
 
-from waypost._lifecycle.hook import Hook
+from waypost._client.lifecycle.hook import Hook
 from waypost.integrations._options import HookOptions, conceal_registry, effective_options
 from waypost.integrations.celery._server_patch import add_hook
 

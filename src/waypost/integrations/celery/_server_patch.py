@@ -3,11 +3,11 @@
 from importlib import import_module
 from typing import Any, cast
 
-from waypost._lifecycle.hook import Hook
-from waypost._lifecycle.observer import Observer
-from waypost._lifecycle.settings import hook_key
-from waypost._lifecycle.sockets import Listening
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
+from waypost._base.protocol.instance_address import PLACEHOLDER_PORT
+from waypost._client.lifecycle.hook import Hook
+from waypost._client.lifecycle.observer import Observer
+from waypost._client.lifecycle.settings import hook_key
+from waypost._client.lifecycle.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.integrations._patches import automatic, warn
 from waypost.integrations._servers.hooking import wrap

@@ -19,9 +19,9 @@ from typing import Any, Self
 import grpc
 from grpc.aio import AioRpcError, Metadata
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.retries import Wait
-from waypost._calls.call import AsyncCall
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.retries import Wait
+from waypost._client.calls.call import AsyncCall
 from waypost.integrations.grpc._call import GrpcCall, StreamOrFuture
 from waypost.integrations.grpc._internals import CONNECTING
 from waypost.integrations.grpc._named_channel import STATE_POLL_S, NamedMethod

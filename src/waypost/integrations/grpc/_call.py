@@ -15,17 +15,17 @@ from typing import Any, Final
 
 from grpc import StatusCode
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._balance.retries import SHORTEST_S, FailureKind, Return, Wait
-from waypost._calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
-from waypost._calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
-from waypost._calls.next_attempt import Step
-from waypost._calls.request import HeaderItems
-from waypost._calls.route import Route
+from waypost._base.protocol.calls.call_target import REJECTED_HEADER, target_of
+from waypost._base.protocol.reports.tally import is_early
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.balance.retries import SHORTEST_S, FailureKind, Return, Wait
+from waypost._client.calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
+from waypost._client.calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
+from waypost._client.calls.next_attempt import Step
+from waypost._client.calls.request import HeaderItems
+from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall
-from waypost._protocol.calls.call_target import REJECTED_HEADER, target_of
-from waypost._protocol.reports.tally import is_early
 from waypost.integrations.grpc._internals import is_connecting, is_disconnected
 from waypost.integrations.grpc._named_channel import NamedMethod
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 lazy import grpc
 
 from waypost.integrations._client_patches import balancer_for, is_service
-lazy from waypost._protocol.calls.call_target import TARGET_HEADER
+lazy from waypost._base.protocol.calls.call_target import TARGET_HEADER
 lazy from waypost.integrations.grpc._internals import expose_interceptors
 lazy from waypost.integrations.grpc._named_channel import has_chosen_proxy
 lazy from waypost.integrations.grpc._sync_channel import SyncChannel

@@ -14,17 +14,17 @@ from typing import Any, Final
 
 import grpc
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls.balancer import Balancer, router_of
-from waypost._calls.call import CONNECT_S, BalancedCall
-from waypost._calls.chosen_proxy import is_chosen
-from waypost._calls.instance_pools import InstancePools
-from waypost._calls.request import text_of
-from waypost._calls.router import LITERAL, SUFFIX, candidates_of
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.calls.call_target import TARGET_HEADER, target_of
+from waypost._base.protocol.calls.destinations import Destination, GrpcPort
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.calls.balancer import Balancer, router_of
+from waypost._client.calls.call import CONNECT_S, BalancedCall
+from waypost._client.calls.chosen_proxy import is_chosen
+from waypost._client.calls.instance_pools import InstancePools
+from waypost._client.calls.request import text_of
+from waypost._client.calls.router import LITERAL, SUFFIX, candidates_of
 from waypost._client.consumer.service import LiveService
-from waypost._net.host_port import join_host_port
-from waypost._protocol.calls.call_target import TARGET_HEADER, target_of
-from waypost._protocol.calls.destinations import Destination, GrpcPort
 from waypost.integrations.grpc._internals import layers_of
 from waypost.model import Instance, dotted_name, validate_service
 

@@ -17,15 +17,15 @@ from typing import Any, Final, NamedTuple
 
 import grpc
 
-from waypost._lifecycle.hook import Hook
-from waypost._lifecycle.load_meter import PROBE_METHODS, LoadMeter, MeasuredRequest
-from waypost._lifecycle.observer import CallSoon, Observer
-from waypost._lifecycle.sockets import Listening, own_listener
-from waypost._lifecycle.target_check import REJECTION, rejected_target
-from waypost._protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER
-from waypost._protocol.reports.routes import GRPC
-from waypost._protocol.reports.statuses import EXCEPTION
-from waypost._protocol.reports.traffic import LONG_POLL_SHARE
+from waypost._base.protocol.calls.call_target import REJECTED_HEADER, TARGET_HEADER
+from waypost._base.protocol.reports.routes import GRPC
+from waypost._base.protocol.reports.statuses import EXCEPTION
+from waypost._base.protocol.reports.traffic import LONG_POLL_SHARE
+from waypost._client.lifecycle.hook import Hook
+from waypost._client.lifecycle.load_meter import PROBE_METHODS, LoadMeter, MeasuredRequest
+from waypost._client.lifecycle.observer import CallSoon, Observer
+from waypost._client.lifecycle.sockets import Listening, own_listener
+from waypost._client.lifecycle.target_check import REJECTION, rejected_target
 from waypost.integrations.grpc._internals import handlers_of
 
 ORCA_KEY: Final = "endpoint-load-metrics"

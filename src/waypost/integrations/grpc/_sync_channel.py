@@ -15,11 +15,11 @@ from typing import Any, Final, Self
 
 import grpc
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.retries import Wait
-from waypost._calls.balancer import Balancer
-from waypost._calls.call import SyncCall
-from waypost._os.safe_logging import never_raises
+from waypost._base.os.safe_logging import never_raises
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.retries import Wait
+from waypost._client.calls.balancer import Balancer
+from waypost._client.calls.call import SyncCall
 from waypost.integrations.grpc._call import GrpcCall, StreamOrFuture
 from waypost.integrations.grpc._internals import fails_to_connect, layers_of, replace_inner
 from waypost.integrations.grpc._named_channel import (

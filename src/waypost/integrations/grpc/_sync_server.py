@@ -8,8 +8,8 @@ from typing import Any, Final, Unpack
 
 import grpc
 
-from waypost._lifecycle.hook import Hook
-from waypost._os import signals
+from waypost._base.os import signals
+from waypost._client.lifecycle.hook import Hook
 from waypost.integrations._options import ServeOptions, conceal_registry, effective_options
 from waypost.integrations.grpc._server_hook import (
     STOP_GRACE_S,

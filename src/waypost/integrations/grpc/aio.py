@@ -7,9 +7,9 @@ from typing import Any, Self, Unpack
 
 import grpc
 
-from waypost._calls.balancer import Balancer
-from waypost._lifecycle.hook import Hook
-from waypost._os import signals
+from waypost._base.os import signals
+from waypost._client.calls.balancer import Balancer
+from waypost._client.lifecycle.hook import Hook
 from waypost.integrations._options import ServeOptions, conceal_registry, effective_options
 from waypost.integrations.grpc._aio_call import DeferredCall, DeferredStream
 from waypost.integrations.grpc._internals import expose_interceptors

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from typing import Any, Unpack
 
-from waypost._lifecycle.hook import Hook
-from waypost._os.threads import refuse_eventlet
+from waypost._base.os.threads import refuse_eventlet
+from waypost._client.lifecycle.hook import Hook
 from waypost.integrations._options import HookOptions, conceal_registry, validate_hook_options
 from waypost.integrations._patches import automatic
 from waypost.integrations._servers import patch_servers

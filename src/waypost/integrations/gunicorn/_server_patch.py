@@ -15,20 +15,20 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
+from waypost._base.os.threads import start_thread
+from waypost._client.lifecycle.channel import parent_registrars
+from waypost._client.lifecycle.hook import hooks_in
+from waypost._client.lifecycle.lifespan import follow_lifespan
+from waypost._client.lifecycle.middleware import MeasuredAsgi, MeasuredWsgi, is_callable_with
+from waypost._client.lifecycle.observer import stop_signal as worker_stop_signal
+from waypost._client.lifecycle.settings import InstanceSettings, hook_key, read_variables
+from waypost._client.lifecycle.sockets import Listening
+from waypost._client.lifecycle.stop_signal import StopSignal
 from waypost._client.settings.variables import VERSION_VARIABLE
-from waypost._lifecycle.channel import parent_registrars
-from waypost._lifecycle.hook import hooks_in
-from waypost._lifecycle.lifespan import follow_lifespan
-from waypost._lifecycle.middleware import MeasuredAsgi, MeasuredWsgi, is_callable_with
-from waypost._lifecycle.observer import stop_signal as worker_stop_signal
-from waypost._lifecycle.settings import InstanceSettings, hook_key, read_variables
-from waypost._lifecycle.sockets import Listening
-from waypost._lifecycle.stop_signal import StopSignal
-from waypost._os.threads import start_thread
 from waypost.integrations._patches import automatic
 from waypost.integrations._servers.hooking import ObservedRun, addresses_of, announced, wrap
-lazy from waypost._lifecycle.election import EmbeddedRegistrar
-lazy from waypost._lifecycle.workers import SoleWorker
+lazy from waypost._client.lifecycle.election import EmbeddedRegistrar
+lazy from waypost._client.lifecycle.workers import SoleWorker
 
 _announcement: Final = ExitStack()
 """Holds the current announcement of the server's addresses to ``waypost run``."""

@@ -10,18 +10,18 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._calls.call import AsyncCall, BalancedCall, SyncCall, shorter, timeout_of_call
-from waypost._calls.instance_pools import InstancePools
-from waypost._calls.open_body import OpenBody, OpenWebSocket, is_websocket
-from waypost._calls.redirects import as_called
-from waypost._calls.request import HeaderItems
-from waypost._calls.route import Route
-from waypost._calls.router import CallRouter
-from waypost._protocol.calls.call_settings import SAFE_METHODS
-from waypost._protocol.calls.call_target import TARGET_HEADER
-from waypost._protocol.schemes import TLS_SCHEMES
+from waypost._base.protocol.calls.call_settings import SAFE_METHODS
+from waypost._base.protocol.calls.call_target import TARGET_HEADER
+from waypost._base.protocol.schemes import TLS_SCHEMES
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.calls.call import AsyncCall, BalancedCall, SyncCall, shorter, timeout_of_call
+from waypost._client.calls.instance_pools import InstancePools
+from waypost._client.calls.open_body import OpenBody, OpenWebSocket, is_websocket
+from waypost._client.calls.redirects import as_called
+from waypost._client.calls.request import HeaderItems
+from waypost._client.calls.route import Route
+from waypost._client.calls.router import CallRouter
 from waypost.integrations.httpx._connections import InstanceTransport, lookup_limit_s
 from waypost.integrations.httpx._library import AsyncNetworkStream, HttpxLibrary, SyncNetworkStream
 

@@ -18,8 +18,8 @@ from waypost.integrations._client_patches import (
     with_method,
 )
 from waypost.integrations.httpx._internals import annotate_redirects
-lazy from waypost._calls.chosen_proxy import is_chosen
-lazy from waypost._net.host_port import url_host
+lazy from waypost._base.net.host_port import url_host
+lazy from waypost._client.calls.chosen_proxy import is_chosen
 lazy from waypost.integrations._library_changes import warn_of_missing
 lazy from waypost.integrations.httpx._deferred_context import DeferredContext
 lazy from waypost.integrations.httpx._transports import transport_over

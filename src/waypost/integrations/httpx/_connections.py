@@ -5,7 +5,7 @@ instance anyway, the network backend of the instance's transport is replaced. Th
 with which httpcore, the layer below httpx, opens sockets.
 
 A request must also avoid a connection that the server may be about to close. ``_ExtraInfo`` and
-``ChunkedResponses`` apply the two rules of ``_calls.reuse``.
+``ChunkedResponses`` apply the two rules of ``_client.calls.reuse``.
 """
 
 import asyncio
@@ -19,14 +19,14 @@ from time import monotonic
 from typing import Any, Final
 from weakref import ref
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls import any_loop
-from waypost._calls.call import CONNECT_S, shorter
-from waypost._calls.mutual_tls import MutualTls
-from waypost._calls.reuse import Reuse, is_too_old, reuse_of
-from waypost._net.host_names import is_ip_address
-from waypost._protocol.calls.call_target import target_of
-from waypost._protocol.calls.destinations import Destination
+from waypost._base.net.host_names import is_ip_address
+from waypost._base.protocol.calls.call_target import target_of
+from waypost._base.protocol.calls.destinations import Destination
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.calls import any_loop
+from waypost._client.calls.call import CONNECT_S, shorter
+from waypost._client.calls.mutual_tls import MutualTls
+from waypost._client.calls.reuse import Reuse, is_too_old, reuse_of
 from waypost.integrations.httpx._internals import can_make_streams, stream_of, wrap_network_backend
 from waypost.integrations.httpx._library import as_stream_of
 from waypost.model import Instance

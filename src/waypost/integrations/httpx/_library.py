@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 from functools import cache
 from typing import Any, Self
 
-from waypost._calls.open_body import OpenBody, SocketProxy
+from waypost._client.calls.open_body import OpenBody, SocketProxy
 
 
 class _HttpcoreStream(SocketProxy):

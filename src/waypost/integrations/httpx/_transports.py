@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterable
 from functools import cache, cached_property, partial
 from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
-from waypost._calls.balancer import Balancer, router_of
-from waypost._calls.chosen_proxy import is_chosen
-from waypost._calls.instance_pools import InstancePools
-from waypost._calls.redirects import refusal_of_redirect, with_scheme
-from waypost._protocol.calls.destinations import Destination
+from waypost._base.protocol.calls.destinations import Destination
+from waypost._client.calls.balancer import Balancer, router_of
+from waypost._client.calls.chosen_proxy import is_chosen
+from waypost._client.calls.instance_pools import InstancePools
+from waypost._client.calls.redirects import refusal_of_redirect, with_scheme
 from waypost.integrations.httpx._call import AsyncHttpxCall, SyncHttpxCall, TransportState
 from waypost.integrations.httpx._connections import InstanceTransport
 from waypost.integrations.httpx._deferred_context import DeferredContext

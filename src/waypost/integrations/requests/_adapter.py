@@ -6,8 +6,8 @@ import requests
 from requests.adapters import HTTPAdapter
 from urllib3 import Retry
 
-from waypost._calls.balancer import Balancer, router_of
-from waypost._calls.instance_pools import InstancePools
+from waypost._client.calls.balancer import Balancer, router_of
+from waypost._client.calls.instance_pools import InstancePools
 from waypost.integrations.requests._call import InstanceAdapter, send_by_name
 from waypost.integrations.requests._sessions import annotate_requests
 

@@ -21,9 +21,9 @@ from waypost.integrations._client_patches import (
 from waypost.integrations._patches import UnsupportedVersionError
 from waypost.integrations.requests._sessions import REDIRECTED_BY, annotate_requests
 from waypost.integrations.urllib3._client_patch import require_supported
-lazy from waypost._calls.balancer import router_of
-lazy from waypost._calls.instance_pools import InstancePools
-lazy from waypost._calls.redirects import refusal_of_redirect
+lazy from waypost._client.calls.balancer import router_of
+lazy from waypost._client.calls.instance_pools import InstancePools
+lazy from waypost._client.calls.redirects import refusal_of_redirect
 lazy from waypost.integrations.requests._call import InstanceAdapter, send_by_name
 
 

@@ -8,8 +8,8 @@ import urllib3
 from urllib3 import Retry, Timeout
 from urllib3.poolmanager import PoolKey
 
-from waypost._calls.balancer import Balancer, router_of
-from waypost._calls.instance_pools import InstancePools
+from waypost._client.calls.balancer import Balancer, router_of
+from waypost._client.calls.instance_pools import InstancePools
 from waypost.integrations._options import reject_unknown_options
 from waypost.integrations.urllib3._connections import InstanceManager
 from waypost.integrations.urllib3._pool import NamedPool

@@ -20,14 +20,14 @@ from urllib3 import HTTPConnectionPool, HTTPResponse, Retry, Timeout, exceptions
 from urllib3.connection import HTTPConnection
 from urllib3.util.request import set_file_position
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._balance.outcome import Outcome
-from waypost._calls.call import SyncCall, shorter, timeout_of_call
-from waypost._calls.open_body import OpenBody
-from waypost._calls.request import HeaderItems, bytes_of
-from waypost._calls.route import Route
-from waypost._calls.router import CallRouter
-from waypost._protocol.calls.call_target import target_of
+from waypost._base.protocol.calls.call_target import target_of
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.balance.outcome import Outcome
+from waypost._client.calls.call import SyncCall, shorter, timeout_of_call
+from waypost._client.calls.open_body import OpenBody
+from waypost._client.calls.request import HeaderItems, bytes_of
+from waypost._client.calls.route import Route
+from waypost._client.calls.router import CallRouter
 
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
 """The types of request bodies that can be sent again, unlike a file or a generator."""

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Any
 import urllib3
 from urllib3 import Timeout
 
-from waypost._calls.call import shorter
-from waypost._calls.reuse import is_too_old, reuse_of
-from waypost._protocol.calls.call_target import TARGET_HEADER
-from waypost._protocol.calls.destinations import Destination
+from waypost._base.protocol.calls.call_target import TARGET_HEADER
+from waypost._base.protocol.calls.destinations import Destination
+from waypost._client.calls.call import shorter
+from waypost._client.calls.reuse import is_too_old, reuse_of
 from waypost.integrations._urllib.responses import begin_response
 from waypost.integrations.urllib3._call import current_attempt, mark_unsent
 from waypost.integrations.urllib3._internals import RedirectedPool, use_pools
@@ -41,7 +41,7 @@ class InstanceConnection(_Base):
     - ``endheaders`` adds the header that names the instance.
     - ``getresponse`` restores the caller's read timeout after the headers.
     - ``is_connected`` refuses to reuse a connection that the server may be about to close, because
-      it has been idle for long or has just carried a chunked response. See ``_calls.reuse``.
+      it has been idle for long or has just carried a chunked response. See ``_client.calls.reuse``.
     """
 
     address: tuple[str, int]

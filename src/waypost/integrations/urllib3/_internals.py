@@ -6,7 +6,7 @@ from typing import Any
 
 import urllib3
 
-from waypost._calls.mutual_tls import MutualTls
+from waypost._client.calls.mutual_tls import MutualTls
 from waypost.integrations._library_changes import warn_of_missing
 
 # This is urllib3's real class. The test tool vcrpy may replace the one in ``urllib3.connection``.

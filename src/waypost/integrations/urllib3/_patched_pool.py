@@ -20,11 +20,11 @@ from urllib3 import HTTPHeaderDict, Retry, Timeout, exceptions
 from urllib3.util import parse_url
 from urllib3.util.request import set_file_position
 
-from waypost._calls.balancer import Balancer, router_of
-from waypost._calls.instance_pools import InstancePools
-from waypost._calls.request import text_of
-from waypost._calls.router import host_header
-from waypost._protocol.calls.destinations import Destination
+from waypost._base.protocol.calls.destinations import Destination
+from waypost._client.calls.balancer import Balancer, router_of
+from waypost._client.calls.instance_pools import InstancePools
+from waypost._client.calls.request import text_of
+from waypost._client.calls.router import host_header
 from waypost.integrations._client_patches import POOLS
 from waypost.integrations.urllib3._connections import InstanceConnection
 from waypost.integrations.urllib3._internals import PlainConnection, RedirectedPool

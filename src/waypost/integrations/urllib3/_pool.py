@@ -9,11 +9,11 @@ from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, exceptions
 from urllib3.connection import HTTPConnection
 from urllib3.util import parse_url
 
-from waypost._balance.endpoint import TrackedEndpoint
-from waypost._calls.instance_pools import InstancePools
-from waypost._calls.redirects import as_called, refusal_of_redirect, with_scheme
-from waypost._calls.route import Route
-from waypost._calls.router import CallRouter, host_header
+from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.calls.instance_pools import InstancePools
+from waypost._client.calls.redirects import as_called, refusal_of_redirect, with_scheme
+from waypost._client.calls.route import Route
+from waypost._client.calls.router import CallRouter, host_header
 from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
 
 _NO_RETRY: Final = Retry(False)

@@ -13,14 +13,13 @@ import msgspec
 
 from tests.support.clients.xds import reports
 from tests.support.odd_instances import CHECKS, INSTANCES, NAMES
-from waypost._compat.xds.resources import IN_ORDER
-from waypost._protocol.access import mutual_tls
-from waypost._protocol.access.certificates import generate_key, signing_request
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
-from waypost._protocol.native.applications import Confirmation
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access import mutual_tls
+from waypost._base.protocol.access.certificates import generate_key, signing_request
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native import admin_wire, agent_wire, provider_wire, wire
+from waypost._base.protocol.native.applications import Confirmation
+from waypost._base.protocol.native.commands import (
     Apply,
     ClientCommand,
     Deregister,
@@ -38,10 +37,11 @@ from waypost._protocol.native.commands import (
     SetHealth,
     SetRouting,
 )
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.native.standing import StandingRequest
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rules import Rollout, RoutingRule
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.standing import StandingRequest
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule
+from waypost._compat.xds.resources import IN_ORDER
 from waypost._server.api.dns import names as dns
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost.model import Instance, LoadReport, Query

@@ -39,17 +39,17 @@ from tests.system.security.two_tenants import (
     login_of,
     pooling_proxy,
 )
+from waypost._base.extensions import apis
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import ClientCommand
 from waypost._compat.nacos import payloads
 from waypost._compat.xds import server as xds
 from waypost._compat.xds.report_streams import REPORT_METHODS
 from waypost._compat.xds.resources import CDS, EDS
 from waypost._consensus.storage.disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of
-from waypost._extensions import apis
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import ClientCommand
 from waypost._server.api.dns.names import Meaning
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog

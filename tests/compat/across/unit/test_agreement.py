@@ -17,14 +17,14 @@ from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from tests.support.routing import lasting_rollout, write_rule
 from tests.support.waiting import wait_until
+from waypost._base.protocol.native.commands import Attach, Register, Suspect
+from waypost._base.protocol.routing.offers import Offers
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._compat.sync.backends.waypost import WaypostBackend
 from waypost._compat.sync.entries import copy_of
 from waypost._compat.sync.location import parse_location
 from waypost._compat.xds.resources import EDS
 from waypost._compat.xds.server import SERVICE
-from waypost._protocol.native.commands import Attach, Register, Suspect
-from waypost._protocol.routing.offers import Offers
-from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import HEALTHS, Instance
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos", "xds")]

@@ -14,12 +14,12 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.routing import write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import enforce, token_for
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native import commands
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._compat.eureka.catalog_view import NodeCaches
 from waypost._compat.nacos.host_list import HostList
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native import commands
-from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.registry.reads import encodings
 from waypost._server.registry.reads.encodings import Encodings
 from waypost._server.registry.reads.shared import SharedResponses

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.tokens import enforce
-from waypost._protocol.schemes import scheme_of
+from waypost._base.protocol.schemes import scheme_of
 from waypost.model import Instance
 
 pytestmark = pytest.mark.needs("consul", "eureka", "nacos")

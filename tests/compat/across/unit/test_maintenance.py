@@ -6,7 +6,7 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import bearer
 from tests.unit.server.api.test_maintenance import REST, health, restart, send
 from tests.unit.server.api.tokens import act_as, enforce, token_for
-from waypost._protocol.access.identities import Grants
+from waypost._base.protocol.access.identities import Grants
 
 pytestmark = pytest.mark.needs("consul", "eureka")
 

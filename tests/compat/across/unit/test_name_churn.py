@@ -11,8 +11,8 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
 from tests.unit.server.api.test_name_churn import ROUNDS
+from waypost._base.protocol.native.commands import Deregister, Register
 from waypost._compat.nacos import host_list
-from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.api.dns import reply_cache
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.tables import keys

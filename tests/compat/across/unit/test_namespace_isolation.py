@@ -27,21 +27,18 @@ from tests.support.nacos_peer import payload
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connected
 from tests.support.waiting import TIMEOUT_S
-from waypost._compat.nacos import payloads
-from waypost._compat.xds import server as xds
-from waypost._compat.xds.resources import IN_ORDER
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.mutual_tls import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.mutual_tls import (
     MTLS_KEY,
     InboundReport,
     ProtectionRequest,
     ReportedCaller,
 )
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import wire
-from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
-from waypost._protocol.native.applications import ApplicationRecord, Placement, RecordedProgram
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.admin_wire import AccessRequest, ClusterRequest
+from waypost._base.protocol.native.applications import ApplicationRecord, Placement, RecordedProgram
+from waypost._base.protocol.native.commands import (
     Apply,
     OperatorValues,
     Override,
@@ -50,7 +47,10 @@ from waypost._protocol.native.commands import (
     RecordRun,
     Register,
 )
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredService
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService
+from waypost._compat.nacos import payloads
+from waypost._compat.xds import server as xds
+from waypost._compat.xds.resources import IN_ORDER
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 from waypost.model import Instance, dotted_name
 

@@ -13,12 +13,12 @@ from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_preference import deploy
+from waypost._base.protocol.native.commands import Deregister, Register
 from waypost._compat.xds.endpoints import (
     localities_of,
 )
 from waypost._compat.xds.resources import EDS
 from waypost._compat.xds.server import SERVICE
-from waypost._protocol.native.commands import Deregister, Register
 from waypost._server.catalog.rows import unpack
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.runtime.chunking import at_once

@@ -13,7 +13,7 @@ from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import Check
+from waypost._base.protocol.health_checks import Check
 from waypost._server.features.checks.takeovers import is_hold
 from waypost.model import Instance
 

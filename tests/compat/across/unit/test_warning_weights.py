@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from tests.compat.across.unit.test_agreement import xds
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
-from waypost._balance.pool import ServicePool
+from waypost._base.protocol.routing.weights import effective_weight, with_effective_weight
+from waypost._client.balance.pool import ServicePool
 from waypost._compat.sync.entries import BackendEntry, copy_of
-from waypost._protocol.routing.weights import effective_weight, with_effective_weight
 from waypost._server.registry.sites.lookup import weights_across
 from waypost.model import Instance, Record
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.processes import FREE_API_PORTS, Cli
 from tests.support.waiting import poll_until
-from waypost._net.host_port import split_host_port
+from waypost._base.net.host_port import split_host_port
 
 HOST = "127.0.0.2"
 

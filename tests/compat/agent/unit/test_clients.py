@@ -17,9 +17,9 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import allow
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
+from waypost._base.net import ip
+from waypost._base.protocol.health_checks import ORIGIN_HEADER
 from waypost._compat.agent import checks, clients
-from waypost._net import ip
-from waypost._protocol.health_checks import ORIGIN_HEADER
 from waypost._server.registry.auth import connections
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ from tests.support.nodes import LocalServer
 from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay
 from tests.unit.server.api.tokens import ADMIN_TOKEN, ORDERS_TOKEN, enforce
-from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.admin_wire import AccessRequest
 
 pytestmark = pytest.mark.slow
 

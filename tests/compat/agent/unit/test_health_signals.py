@@ -10,8 +10,8 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, allow, connection_string_for
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import ALIVE, Check, CheckStatus
-from waypost._protocol.native.commands import PutCheck
+from waypost._base.protocol.health_checks import ALIVE, Check, CheckStatus
+from waypost._base.protocol.native.commands import PutCheck
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.agents import survey
 

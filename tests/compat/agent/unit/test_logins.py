@@ -15,12 +15,12 @@ from tests.support.secured import administer, allow, bearer, connection_string_f
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.credentials import SECRET_BYTES
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
 from waypost._compat.agent import app, lookups
 from waypost._compat.agent.cache import FILE, Cache
 from waypost._compat.agent.replay import requests_to_send
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.credentials import SECRET_BYTES
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
 from waypost._server.cluster.restore import restore
 from waypost._server.registry import restores
 from waypost._server.registry.auth import principals

@@ -20,12 +20,12 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.health_checks import SESSION_TTL_MS
 from waypost._client.link.failover import search_wait_ms
 from waypost._compat.agent import lookups
 from waypost._compat.agent.cache import DNS_TOKEN_KEY, FILE
 from waypost._compat.consul.call import Call
-from waypost._net.host_port import split_host_port
-from waypost._protocol.health_checks import SESSION_TTL_MS
 from waypost._server.api.dns.forwarder import Forwarder
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.pki import private_files

@@ -9,12 +9,12 @@ from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.agent_wire import AgentQuery, AgentReply
+from waypost._base.protocol.native.commands import DropNode
+from waypost._client.probes.probe import Probes
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._compat.agent import checks
-from waypost._probes.probe import Probes
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
-from waypost._protocol.native.commands import DropNode
 from waypost._server.api.dns.message import Question, read_query
 from waypost._server.features.agents import machines
 from waypost._server.listeners import ListenerContext

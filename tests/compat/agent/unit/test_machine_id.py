@@ -12,10 +12,9 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from waypost._compat.agent.tunnels import Request, Tunnels
-from waypost._protocol.health_checks import ALIVE, Check, NodeEntry
-from waypost._protocol.native.agent_wire import AgentReport
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import ALIVE, Check, NodeEntry
+from waypost._base.protocol.native.agent_wire import AgentReport
+from waypost._base.protocol.native.commands import (
     Command,
     PutCheck,
     PutNode,
@@ -23,6 +22,7 @@ from waypost._protocol.native.commands import (
     RemoveMachine,
     ReportCheck,
 )
+from waypost._compat.agent.tunnels import Request, Tunnels
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.instances import nodes
 from waypost._server.cluster.node_config import NodeConfig

@@ -18,9 +18,9 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow
 from tests.support.tcp import Relay
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._base.protocol.access.identities import Grants
 from waypost._compat.agent import app, lookups
 from waypost._compat.xds.resources import EDS, LDS
-from waypost._protocol.access.identities import Grants
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.model import Instance

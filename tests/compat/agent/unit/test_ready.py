@@ -6,8 +6,8 @@ from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer
 from tests.support.tcp import relay_to
 from tests.unit.server.api.test_ready import PATH
+from waypost._base.protocol.routing.readiness import REASONS
 from waypost._compat.agent import forwarding
-from waypost._protocol.routing.readiness import REASONS
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import relay_to
 from tests.support.waiting import wait_until
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost.model import Instance

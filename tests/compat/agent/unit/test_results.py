@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clusters import Cluster
-from waypost._protocol.native.commands import ReportCheck
+from waypost._base.protocol.native.commands import ReportCheck
 from waypost.errors import WaypostError
 
 pytestmark = pytest.mark.slow

@@ -14,8 +14,8 @@ from tests.unit.server.features.access.test_workload_logins import (
     log_in,
     signed,
 )
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.admin_wire import Ended
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.admin_wire import Ended
 from waypost._server.catalog.access import trust_rules
 
 pytestmark = pytest.mark.slow

@@ -19,6 +19,11 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.health_checks import Check, is_live_agent
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._client.probes.probe import Probes
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._compat.agent import (
     accounts,
     cache,
@@ -37,11 +42,6 @@ from waypost._compat.agent import (
 )
 from waypost._compat.agent.replay import LOGGED_MAX
 from waypost._compat.agent.tunnels import NotSent, Request
-from waypost._net.host_port import split_host_port
-from waypost._probes.probe import Probes
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import Check, is_live_agent
-from waypost._protocol.native import agent_wire, wire
 from waypost._server.api.dns import forwarder
 from waypost._server.api.dns import udp as datagrams
 from waypost._server.api.dns.settings import DnsSettings

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
-from waypost._net.host_port import split_host_port
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.routing.rules import RoutingRule
 
 pytestmark = pytest.mark.slow
 

@@ -11,11 +11,11 @@ from tests.compat.agent.running import RunningAgent, running
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.waiting import wait_until
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.commands import ReportCheck
 from waypost._client.link.connection import ClientOrigin, open_connection
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import ReportCheck
 from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.registry.auth.principals import using_principal

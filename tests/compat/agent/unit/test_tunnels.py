@@ -10,9 +10,9 @@ from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import wait_until
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._compat.agent.tunnels import RECEIVED_BYTES_MAX, NotSent, Request, _Tunnel
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import encode_frame
 from waypost._server.listeners import HttpListener
 from waypost._server.tenants import SharedLimit, account_at
 from waypost.errors import Overloaded, TimedOut

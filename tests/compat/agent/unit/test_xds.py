@@ -19,6 +19,12 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, allow, subject
 from tests.support.tcp import Relay
 from tests.support.waiting import TIMEOUT_S, wait_until
+from waypost._base.net.host_port import split_host_port
+from waypost._base.os.open_files import files_max
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._compat.agent import forwarding, lookups, xds_relay
 from waypost._compat.agent.clients import ClientPolicy
 from waypost._compat.agent.tunnels import NO_TOKEN
@@ -26,12 +32,6 @@ from waypost._compat.xds import front, tunnel
 from waypost._compat.xds.listener import XdsListener
 from waypost._compat.xds.resources import EDS, LDS, RDS
 from waypost._compat.xds.server import SERVICE
-from waypost._net.host_port import split_host_port
-from waypost._os.open_files import files_max
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.operator_token import operator_token

@@ -8,7 +8,7 @@ import pytest
 from tests.compat.consul.unit.blocking import WEB, begin, index_of, is_still_blocked, waits_of
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import Check
+from waypost._base.protocol.health_checks import Check
 from waypost._server.listeners import HttpListener
 
 

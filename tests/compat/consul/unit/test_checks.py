@@ -9,9 +9,9 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from waypost._protocol.check_validation import validate_check
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import PutCheck
+from waypost._base.protocol.check_validation import validate_check
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import PutCheck
 from waypost.errors import Invalid
 
 REGISTER = "/v1/agent/service/register"

@@ -3,9 +3,9 @@
 import pytest
 
 from tests.support.nodes import LocalServer
+from waypost._base.protocol.durations import format_duration, parse_go_duration
 from waypost._compat.consul.bodies import read_ns
 from waypost._compat.consul.query import ConsulQuery
-from waypost._protocol.durations import format_duration, parse_go_duration
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import uuid
 import pytest
 
 from tests.support.nodes import LocalServer
-from waypost._protocol.native.commands import FireEvent
+from waypost._base.protocol.native.commands import FireEvent
 from waypost._server.catalog.tables.events import EVENTS_MAX
 
 

@@ -16,10 +16,10 @@ from tests.support.waiting import wait_until
 from tests.unit.server.features.access.test_workload_logins import log_in, signed
 from tests.unit.server.features.access.test_workload_logins import node as node  # noqa: PLC0414
 from tests.unit.server.features.access.test_workload_logins import rule as rule  # noqa: PLC0414
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.identities import (
     sha256_of,
 )
-from waypost._protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost._server.app import Server
 from waypost._server.catalog.access import workloads
 

@@ -15,11 +15,11 @@ from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import PutIdentity
 from waypost._compat.consul import nomad_history
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.nomad import acting_as_job, with_job_permission
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import PutIdentity
 from waypost._server.app import Server
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

@@ -13,9 +13,9 @@ from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer, secured_config
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
+from waypost._base.protocol.native import wire
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.lookups import CachedService, Member
-from waypost._protocol.native import wire
 from waypost._server.catalog.snapshot_format import dump, load
 
 pytestmark = pytest.mark.slow

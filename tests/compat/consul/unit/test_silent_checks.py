@@ -6,7 +6,7 @@ import pytest
 
 from tests.compat.consul.unit.blocking import WEB, begin
 from tests.support.nodes import LocalServer
-from waypost._protocol.health_checks import ALIVE, Check
+from waypost._base.protocol.health_checks import ALIVE, Check
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 ANY = "/v1/health/state/any"

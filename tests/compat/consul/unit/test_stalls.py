@@ -9,8 +9,8 @@ from tests.support.nodes import LocalServer
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_stalls import fill
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
-from waypost._protocol.native.commands import PutIdentity, PutKey, SetHealth
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
+from waypost._base.protocol.native.commands import PutIdentity, PutKey, SetHealth
 
 pytestmark = pytest.mark.slow
 

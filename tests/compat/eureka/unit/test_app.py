@@ -12,9 +12,9 @@ import pytest
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import DirectClient, count_iterations, mounted_api
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Attach, DropCheck, PutCheck, Register
 from waypost._compat.eureka.app import EurekaApi
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Attach, DropCheck, PutCheck, Register
 from waypost.model import Instance
 
 JSON = {"accept": "application/json"}

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from tests.support.nodes import LocalServer
+from waypost._base.protocol.native.commands import Attach, Register, Suspect
 from waypost._compat.eureka.application_view import WINDOW_MS
 from waypost._compat.eureka.catalog_view import NO_REGIONS, ViewSelector
 from waypost._compat.eureka.encoding import Form
-from waypost._protocol.native.commands import Attach, Register, Suspect
 from waypost.model import HEALTHS, Instance
 
 pytestmark = pytest.mark.slow

@@ -4,11 +4,11 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.test_causes import WEB
-from waypost._compat.eureka.statuses import override_of, status_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     OperatorValues,
     Override,
 )
+from waypost._compat.eureka.statuses import override_of, status_of
 
 
 @pytest.mark.parametrize(

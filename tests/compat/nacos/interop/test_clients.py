@@ -14,8 +14,8 @@ from tests.support.clients.nacos.programs import Client
 from tests.support.ports import free_ports
 from tests.support.process_cluster import ClusterProcesses, request
 from tests.support.waiting import poll_until
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._compat.nacos.names import read_name
-from waypost._protocol.native.admin_wire import ClusterRequest
 from waypost.errors import WaypostError
 
 pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.

@@ -13,10 +13,10 @@ from tests.compat.nacos.unit.harness import NacosHarness
 from tests.support.nacos_peer import ports
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
+from waypost._base.protocol.native.commands import Suspect
 from waypost._compat.nacos.connected_client import ConnectedClient
 from waypost._compat.nacos.listener import NacosListener
 from waypost._compat.nacos.names import read_name
-from waypost._protocol.native.commands import Suspect
 
 
 async def test_instance_of_another_api_keeps_its_fields(nacos: NacosHarness):

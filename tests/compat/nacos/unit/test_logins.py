@@ -10,9 +10,9 @@ from tests.support.nacos_peer import Peer
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
+from waypost._base.protocol.access.identities import Grants, sha256_of
 from waypost._compat.nacos import logins
 from waypost._compat.nacos.names import read_name
-from waypost._protocol.access.identities import Grants, sha256_of
 from waypost._server.registry.auth import limits
 from waypost.errors import Rejected
 

@@ -11,10 +11,10 @@ from tests.support.clients.xds.programs import (
 )
 from tests.support.clients.xds.providers import Provider
 from tests.support.nodes import server_config
-from waypost._net.event_loop import new_event_loop
-from waypost._protocol.native.commands import Command
-from waypost._protocol.reports.traffic import InstanceCounts
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.net.event_loop import new_event_loop
+from waypost._base.protocol.native.commands import Command
+from waypost._base.protocol.reports.traffic import InstanceCounts
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.app import ServerThread
 from waypost.model import Health, Instance
 

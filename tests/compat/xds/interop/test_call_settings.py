@@ -14,9 +14,9 @@ from tests.compat.xds.interop.test_policy import Gateway
 from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller
 from tests.support.replicas import certified
 from tests.support.waiting import TIMEOUT_S, poll_until
-from waypost._protocol.calls.call_settings import CallSettings, validate_call_settings
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._base.protocol.calls.call_settings import CallSettings, validate_call_settings
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.declarations import DeclaredService
 
 AWKWARD_GLOBS = (
     "POST " + "/*a*b*c*".ljust(80, "x"),

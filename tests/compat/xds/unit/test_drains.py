@@ -13,11 +13,11 @@ from google.rpc import status_pb2
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import act_as, token_for
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._compat.xds import server as xds_server
 from waypost._compat.xds import stream_handler
 from waypost._compat.xds.resources import EDS
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.admin_wire import AccessRequest
 from waypost.errors import Rejected
 
 pytestmark = pytest.mark.slow

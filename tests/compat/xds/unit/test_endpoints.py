@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.compat.xds.unit.records import record
+from waypost._base.protocol.routing.offers import serving
 from waypost._compat.xds.endpoints import (
     localities_of,
     numeric,
 )
 from waypost._compat.xds.names import version_in
-from waypost._protocol.routing.offers import serving
 from waypost._server.runtime.chunking import at_once
 from waypost.model import HEALTHS, Record
 

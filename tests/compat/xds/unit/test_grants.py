@@ -12,9 +12,9 @@ from tests.compat.xds.unit.grpc_client import Registry, Stream, ports, xds_regis
 from tests.support.nodes import secured_config
 from tests.support.secured import allow as allow_new
 from tests.unit.server.api.tokens import act_as, token_for
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._compat.xds.resources import CDS, EDS
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.limits import Limits

@@ -31,12 +31,9 @@ from tests.support.clients.xds.reports import (
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._compat.xds import report_streams
-from waypost._compat.xds.report_streams import CPU_US_PER_S, ReportBudget
-from waypost._compat.xds.resources import CDS, RDS, encode_resource
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.reports.traffic import (
     REPORT_BYTES_MAX,
     CallCounts,
     Counts,
@@ -44,6 +41,9 @@ from waypost._protocol.reports.traffic import (
     TrafficReport,
     bucket_of,
 )
+from waypost._compat.xds import report_streams
+from waypost._compat.xds.report_streams import CPU_US_PER_S, ReportBudget
+from waypost._compat.xds.resources import CDS, RDS, encode_resource
 
 pytestmark = pytest.mark.slow
 

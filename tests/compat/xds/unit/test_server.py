@@ -14,6 +14,8 @@ from tests.compat.xds.unit.grpc_client import Registry, Stream, ports, xds_regis
 from tests.compat.xds.unit.records import record
 from tests.support.nodes import running_server
 from tests.support.waiting import poll_until
+from waypost._base.net import protobuf
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS
 from waypost._compat.xds import streams
 from waypost._compat.xds.limits import NAMES_MAX, XDS_REQUEST_BYTES_MAX
 from waypost._compat.xds.messages import decode_delta, decode_sotw
@@ -22,8 +24,6 @@ from waypost._compat.xds.resources import CDS, EDS, LDS
 from waypost._compat.xds.server import XdsServer
 from waypost._compat.xds.sotw import SotwStream
 from waypost._compat.xds.streams import XdsStreams
-from waypost._net import protobuf
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.views.interface import ReadView

@@ -10,14 +10,14 @@ from google.protobuf import any_pb2
 from tests.compat.xds.unit.fakes import Client, FakeResources
 from tests.compat.xds.unit.records import record
 from tests.support.nodes import running_server
+from waypost._base.protocol.native.commands import Register
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._compat.xds.delta import DeltaStream
 from waypost._compat.xds.endpoints import localities_of
 from waypost._compat.xds.names import HTTP2, version_in
 from waypost._compat.xds.resource_cache import ResourceCache
 from waypost._compat.xds.resources import CDS, EDS, RDS, Resource
 from waypost._compat.xds.sotw import SotwStream
-from waypost._protocol.native.commands import Register
-from waypost._protocol.routing.rules import RoutingRule
 from waypost._server.runtime.chunking import at_once
 from waypost.model import Instance
 

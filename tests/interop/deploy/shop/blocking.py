@@ -10,7 +10,7 @@ from pathlib import Path
 from starlette.applications import Starlette
 
 import waypost
-from waypost._lifecycle import observer
+from waypost._client.lifecycle import observer
 
 vars(observer).update(BLOCKED_S=1.0)
 

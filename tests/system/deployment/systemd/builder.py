@@ -7,7 +7,7 @@ import json
 import sys
 from pathlib import Path
 
-from waypost._deploy.shipping import build
+from waypost._apps.deploy.shipping import build
 
 
 def main() -> None:

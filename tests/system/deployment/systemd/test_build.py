@@ -15,13 +15,13 @@ from tests.support.downloads import installed
 from tests.support.processes import Process
 from tests.support.systemd_machines import PYTHON, Machine, booted
 from tests.support.waiting import poll_until
-from waypost._deploy import units
+from waypost._apps.deploy import units
 
 pytestmark = [pytest.mark.xdist_group("build"), pytest.mark.timeout(300)]
 
 _USER: Final = units.builder_of("shop")
 _CACHE: Final = f"/var/cache/{_USER}"
-_CALL: Final = f"{PYTHON} -c 'from waypost._deploy.shipping.build import *; %s'"
+_CALL: Final = f"{PYTHON} -c 'from waypost._apps.deploy.shipping.build import *; %s'"
 _PROCESSES: Final = f"ps -o args= -u {_USER} || true"
 
 

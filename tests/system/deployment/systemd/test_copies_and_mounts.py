@@ -10,7 +10,7 @@ import pytest
 from tests.support.systemd_machines import Machine, booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import Shop
-from waypost._lifecycle.claim import HANDOVER_S
+from waypost._client.lifecycle.claim import HANDOVER_S
 
 pytestmark = pytest.mark.timeout(600)
 

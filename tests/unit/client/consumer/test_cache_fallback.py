@@ -17,10 +17,10 @@ from tests.support.scripted_node import Peer, ScriptedNode, connect_here, script
 from tests.support.tcp import tcp_server
 from tests.unit.client.records import record
 from waypost import Balancer
+from waypost._base.protocol.native import wire
 from waypost._client.connect import connect
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.registry import Registry, core_of
-from waypost._protocol.native import wire
 from waypost.integrations.httpx import AsyncTransport
 from waypost.model import Record
 

@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from tests.unit.balance.records import record
-from waypost._balance.policy_names import POLICIES
+from tests.unit.client.balance.records import record
+from waypost._base.os.client_thread import ClientLoop
+from waypost._base.protocol.calls.call_settings import DEFAULT_POLICY
+from waypost._client.balance.policy_names import POLICIES
 from waypost._client.consumer.live_view import LiveView
 from waypost._client.consumer.service import LiveService
-from waypost._os.client_thread import ClientLoop
-from waypost._protocol.calls.call_settings import DEFAULT_POLICY
 from waypost.model import Query
 
 MS = 1_000_000

@@ -15,8 +15,8 @@ from tests.support.scripted_node import (
 from tests.support.waiting import wait_until
 from tests.unit.client.records import change, record
 from tests.virtual.world import stall
+from waypost._base.protocol.native import wire
 from waypost._client.consumer.consumer_name import own_name
-from waypost._protocol.native import wire
 from waypost.errors import Invalid, NoInstance, TooStale
 from waypost.model import Change
 

@@ -19,10 +19,10 @@ from tests.support.callers import caller
 from tests.support.nodes import running_server
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
+from waypost._base.os.client_thread import client_loop_of
+from waypost._base.protocol.access.addresses import Address
 from waypost._client.consumer import pauses
 from waypost._client.registry import core_of
-from waypost._os.client_thread import client_loop_of
-from waypost._protocol.access.addresses import Address
 
 
 class Laptop:

@@ -9,14 +9,14 @@ from random import Random
 import pytest
 
 from tests.support.scripted_node import client_and_node
-from tests.unit.balance.records import record
+from tests.unit.client.balance.records import record
 from tests.unit.client.records import change
 from waypost import Service
-from waypost._balance.pool import ServicePool
+from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.balance.pool import ServicePool
 from waypost._client.consumer.subscribers import POSTPONE_S
-from waypost._protocol.calls.call_settings import PolicyName
-from waypost._protocol.native import wire
-from waypost._protocol.routing.rules import RoutingRule
 from waypost.model import Record
 
 pytestmark = pytest.mark.virtual_time

@@ -14,10 +14,10 @@ from tests.support.replicas import Replicas, replicas
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
 from waypost import testing
+from waypost._base.protocol.native.commands import SetRouting
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.consumer import suspects
 from waypost._client.registry import core_of
-from waypost._protocol.native.commands import SetRouting
-from waypost._protocol.routing.rules import RoutingRule
 from waypost.testing import _controller
 from waypost.testing._registry import AsyncTemporaryRegistry
 

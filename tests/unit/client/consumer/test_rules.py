@@ -12,11 +12,11 @@ from tests.support.routing import canary_rule
 from tests.support.scripted_node import Peer, client_and_node, connect_here, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.registry import core_of
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.native import wire
-from waypost._protocol.routing.rules import RoutingRule
 
 RULE = RoutingRule({"1": 95.0, "2": 5.0}, revision=3)
 

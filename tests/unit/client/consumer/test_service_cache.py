@@ -11,13 +11,13 @@ from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
+from waypost._base.os.cache_files import directory_default
+from waypost._base.protocol.native import wire
 from waypost._client.connect import connect
 from waypost._client.consumer import service_cache
 from waypost._client.consumer.cached_service import CachedService
 from waypost._client.consumer.service_cache import ServiceCache
 from waypost._client.registry import core_of
-from waypost._os.cache_files import directory_default
-from waypost._protocol.native import wire
 from waypost.errors import Unavailable
 
 

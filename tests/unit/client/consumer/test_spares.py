@@ -16,10 +16,10 @@ from msgspec.structs import replace
 
 from tests.support.proxy_pair import ProxyPair, proxy_pair, receive
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._calls.mutual_tls import MutualTls
+from waypost._base.protocol.access.mutual_tls import LIFETIME_S, SPARE_S
+from waypost._client.calls.mutual_tls import MutualTls
 from waypost._client.consumer import spares as module
 from waypost._client.consumer.spares import Spares, Use
-from waypost._protocol.access.mutual_tls import LIFETIME_S, SPARE_S
 
 pytestmark = pytest.mark.slow
 

@@ -9,9 +9,9 @@ import pytest
 from tests.support.scripted_node import Peer, ScriptedNode, reports_status, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
+from waypost._base.protocol.native import wire
 from waypost._client.connect import connect
 from waypost._client.consumer.service_cache import ServiceCache
-from waypost._protocol.native import wire
 
 UNDATED = 2**53 - 1
 

@@ -15,10 +15,10 @@ import waypost
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, reports_status, scripted
 from tests.support.waiting import wait_until
 from tests.unit.client.records import record
+from waypost._base.protocol.native import wire
 from waypost._client.consumer import suspects
 from waypost._client.consumer.view import HOLD_S
 from waypost._client.registry import core_of
-from waypost._protocol.native import wire
 from waypost.integrations.httpx import AsyncTransport
 from waypost.model import Record, Silence
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
+from waypost._base.net.backoff import Backoff
 from waypost._client.link import request_sender
 from waypost._client.link.retry import BACKOFF, MOVE_AFTER_MS, Retry
-from waypost._net.backoff import Backoff
 from waypost.errors import Overloaded, ReadOnly, Unavailable
 
 NO_LEADER = Unavailable("no leader")

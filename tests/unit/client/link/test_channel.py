@@ -12,13 +12,13 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, attaches, registers_all, scripted
 from tests.support.waiting import wait_until
+from waypost._base.net.backoff import Backoff
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._client.link.channel import RETIRE_S, Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.options import ConnectOptions
-from waypost._net.backoff import Backoff
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.frames import encode_frame
 from waypost.errors import Unavailable
 
 pytestmark = pytest.mark.virtual_time

@@ -10,16 +10,16 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.scripted_node import Peer, ScriptedNode, scripted
 from tests.virtual.world import stall
+from waypost._base.net import host_names
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._client.link.connection import (
     UNDER_WAY_MAX,
     ClientOrigin,
     NodeConnection,
     open_connection,
 )
-from waypost._net import host_names
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.frames import encode_frame
 from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
 
 pytestmark = pytest.mark.virtual_time

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from waypost._base.protocol.access.addresses import ADDRESSES_MAX, Address
 from waypost._client.link.failover import BACKOFF, LIVED_MS, NodeFailover, unreachable
-from waypost._protocol.access.addresses import ADDRESSES_MAX, Address
 
 A, B, C = (Address(name, 1) for name in "abc")
 

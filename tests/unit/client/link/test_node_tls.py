@@ -17,12 +17,12 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.support.nodes import LocalServer, server_config
+from waypost._base.protocol.access import certificates
+from waypost._base.protocol.access.certificates import node_certificate, registry_key
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.identities import token_of
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.node_tls import SlowHandshake, connect_to_node
-from waypost._protocol.access import certificates
-from waypost._protocol.access.certificates import node_certificate, registry_key
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.identities import token_of
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.pki.operator_token import operator_token
@@ -220,7 +220,7 @@ async def test_eavesdropper_cannot_read_the_token_or_replay_tls(
 
 
 async def test_broken_cryptography_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "waypost._protocol.access.verify_node", None)
+    monkeypatch.setitem(sys.modules, "waypost._base.protocol.access.verify_node", None)
 
     with pytest.raises(Unavailable, match="Reinstall the cryptography package"):
         await connect(1)

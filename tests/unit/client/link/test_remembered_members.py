@@ -4,6 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.connection_string import (
+    ConnectionString,
+    parse_connection_string,
+)
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.failover import NodeFailover
 from waypost._client.link.remembered_members import (
@@ -13,8 +18,6 @@ from waypost._client.link.remembered_members import (
     remember_members,
 )
 from waypost._client.machine_tokens import with_members
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
 from waypost.errors import Unavailable
 
 A, B, C, D = (Address(f"127.0.0.{number}", 1) for number in range(1, 5))

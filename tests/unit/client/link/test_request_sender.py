@@ -8,10 +8,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from tests.support.scripted_node import Peer, ScriptedNode, connect_here, registers_all, scripted
+from waypost._base.protocol.native import wire
 from waypost._client.link.connection import UNDER_WAY_MAX
 from waypost._client.link.request_sender import TOKENS_MAX
 from waypost._client.registry import Registry
-from waypost._protocol.native import wire
 from waypost.errors import Invalid, Overloaded, TimedOut, Unavailable
 
 pytestmark = pytest.mark.virtual_time

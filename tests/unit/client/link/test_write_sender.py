@@ -14,10 +14,10 @@ from tests.support.scripted_node import (
     registers_all,
     scripted,
 )
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Deregister, Refused
+from waypost._base.protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost._client.registry import Registry
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Deregister, Refused
-from waypost._protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost.errors import Overloaded, ProtocolViolation, TimedOut, Unavailable, UnknownInstance
 
 pytestmark = pytest.mark.virtual_time

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from waypost._base.protocol.native.commands import Command, Detach, LogBatch, Origin, Refused
+from waypost._base.protocol.native.wire import WRITES_PER_CLIENT
 from waypost._client.link.write_sender import WriteBatch, WriteWindow
-from waypost._protocol.native.commands import Command, Detach, LogBatch, Origin, Refused
-from waypost._protocol.native.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX

@@ -7,8 +7,8 @@ import pytest
 import waypost
 from tests.support.ports import free_port
 from tests.support.replicas import replicas
+from waypost._base.protocol.health_checks import Check as Declared
 from waypost._client.provider.check import Check, complete_checks
-from waypost._protocol.health_checks import Check as Declared
 from waypost.errors import Invalid
 
 

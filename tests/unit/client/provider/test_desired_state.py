@@ -4,8 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._client.provider.desired_state import DesiredInstance, DesiredState, Due, NextStep
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     Deregister,
@@ -16,7 +15,8 @@ from waypost._protocol.native.commands import (
     Refused,
     Register,
 )
-from waypost._protocol.native.wire import Holding
+from waypost._base.protocol.native.wire import Holding
+from waypost._client.provider.desired_state import DesiredInstance, DesiredState, Due, NextStep
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid, Rejected, Superseded

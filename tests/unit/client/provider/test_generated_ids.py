@@ -11,13 +11,13 @@ import waypost
 from tests.support.nodes import LocalServer, running_server
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
+from waypost._base.os.client_thread import client_loop_of
+from waypost._base.protocol.generated_ids import lasting_name, primary_id, secondary_id
+from waypost._base.protocol.instance_address import PLACEHOLDER_PORT
 from waypost._client.link.connection import NodeConnection
 from waypost._client.provider import own_host
 from waypost._client.provider.own_host import default_id
 from waypost._client.registry import Registry, core_of
-from waypost._os.client_thread import client_loop_of
-from waypost._protocol.generated_ids import lasting_name, primary_id, secondary_id
-from waypost._protocol.instance_address import PLACEHOLDER_PORT
 from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts
 from waypost.model import Instance, Record, validate_instance_id
 

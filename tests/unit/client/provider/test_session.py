@@ -18,9 +18,9 @@ from tests.support.scripted_node import (
     scripted,
 )
 from tests.support.waiting import wait_until
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Deregister, Refused, Register
 from waypost._client.registry import Registry
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Deregister, Refused, Register
 from waypost.errors import Invalid, Overloaded, TimedOut
 
 pytestmark = pytest.mark.virtual_time

@@ -16,8 +16,8 @@ from tests.support.processes import Process
 from tests.support.secured import administer, connection_string_for
 from tests.support.waiting import wait_until
 from tests.support.webhooks import SECRET, receiving
-from waypost._lifecycle import target_check
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
+from waypost._client.lifecycle import target_check
 from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow

@@ -21,9 +21,9 @@ from tests.support.sites import SiteNetwork, ids
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
-from waypost._protocol.access.connection_string import connection_text
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.access.connection_string import connection_text
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable
 from waypost.testing import registry as temporary_registry
 
@@ -288,7 +288,7 @@ async def test_host_may_name_the_only_site(
     tmp_path: Path, site: str, domain: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in "route", "router":
-        monkeypatch.setattr(f"waypost._calls.{module}.resolves_in_dns", lambda _: False)
+        monkeypatch.setattr(f"waypost._client.calls.{module}.resolves_in_dns", lambda _: False)
     async with (
         running_server(datacenter=site) as node,
         relay_to(node.native_address) as link,

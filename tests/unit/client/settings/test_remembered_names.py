@@ -6,9 +6,9 @@ from msgspec.structs import replace
 
 import waypost
 from tests.support.nodes import running_server
+from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._client.registry import core_of
 from waypost._client.settings.namespace import RememberedNames
-from waypost._protocol.access.connection_string import parse_connection_string
 
 
 async def test_first_namespace_does_not_make_earlier_tokens_unknown(tmp_path: Path) -> None:

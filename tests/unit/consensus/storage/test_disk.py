@@ -288,7 +288,7 @@ def test_parent_of_each_new_directory_is_synced(
     def record(path: Path) -> None:
         synced[path] = [child.name for child in path.iterdir()]
 
-    monkeypatch.setattr("waypost._os.files.sync_to_disk", record)
+    monkeypatch.setattr("waypost._base.os.files.sync_to_disk", record)
 
     RealDisk(tmp_path / "a/b/data")
 

@@ -8,7 +8,7 @@ from collections import Counter, deque
 from collections.abc import Iterator
 from types import FunctionType, ModuleType
 
-from waypost._net import name_caches
+from waypost._base.net import name_caches
 
 SHARED = type | ModuleType | asyncio.AbstractEventLoop | logging.Logger
 """Objects through which the search would reach the test runner."""

@@ -10,12 +10,12 @@ from tests.support.scripted_node import connect_here
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_splits import connect
 from tests.unit.server.catalog.feed import Feed
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._client.consumer.live_view import LiveView
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.features.diagnostics.history import NOW_MS
 from waypost.errors import Invalid

@@ -4,15 +4,15 @@ import pytest
 
 from tests.support.native_harness import native_harness
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import (
     Deregister,
     Detach,
     Expire,
     Register,
     SetHealth,
 )
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.native.frames import encode_frame
 from waypost.model import Instance
 
 WEB = Instance("web", "w", "web.invalid", 80)

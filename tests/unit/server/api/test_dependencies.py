@@ -6,9 +6,9 @@ import pytest
 
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import TrafficSource
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import TrafficSource
 from waypost._server.features.traffic.instance_faults import RETAINED_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

@@ -13,10 +13,10 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, bearer, connected, connection_string_for
 from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.test_login import SESSION, log_in
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import Register
-from waypost._protocol.routing.offers import serving
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.commands import Register
+from waypost._base.protocol.routing.offers import serving
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.model import Instance, is_pickable

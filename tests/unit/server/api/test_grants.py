@@ -15,10 +15,10 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
 from tests.unit.server.api.tokens import act_as, enforce, token_for
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.native.commands import OpenLockSession, PutKey
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.commands import OpenLockSession, PutKey
 from waypost._server.api.http_server.app import HttpApi
 from waypost._server.api.prometheus.app import PrometheusApi
 from waypost._server.api.rest.openapi import Access

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import connected
-from waypost._protocol import field_limits
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import PutCheck, PutKey, Register, RegisterChecked
+from waypost._base.protocol import field_limits
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import PutCheck, PutKey, Register, RegisterChecked
 from waypost._server.features import keys
 from waypost.errors import Invalid
 from waypost.model import Instance

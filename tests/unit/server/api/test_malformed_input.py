@@ -17,9 +17,9 @@ from tests.support.nacos_peer import Peer as NacosPeer
 from tests.support.native_harness import native_harness
 from tests.support.nodes import LocalServer
 from tests.support.standings import confirmation
-from waypost._net import protobuf
-from waypost._protocol.native import wire
-from waypost._protocol.native.standing import StandingRequest
+from waypost._base.net import protobuf
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.standing import StandingRequest
 
 pytestmark = pytest.mark.slow
 

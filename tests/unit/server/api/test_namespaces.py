@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import TIMEOUT_S
-from waypost._protocol.access.identities import Grants
+from waypost._base.protocol.access.identities import Grants
 from waypost._server.registry.namespaces import service_in, short_name
 from waypost.model import dotted_name, validate_service
 

@@ -4,8 +4,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.routing import write_rule
-from waypost._protocol.native.commands import Attach, Register, Suspect
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.native.commands import Attach, Register, Suspect
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost.model import Instance
 
 pytestmark = pytest.mark.slow

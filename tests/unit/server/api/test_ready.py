@@ -6,11 +6,11 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
-from waypost._protocol.routing.rollouts import RolloutRequest
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
+from waypost._base.protocol.routing.rollouts import RolloutRequest
 from waypost._server.features.traffic.rollouts.readiness import readiness_of
 from waypost.errors import Unavailable
 from waypost.model import Instance

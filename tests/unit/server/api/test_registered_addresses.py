@@ -15,9 +15,9 @@ from tests.support.check_targets import hangs, responds_with, target
 from tests.support.native_peer import Peer
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import PutCheck, Register, RegisterChecked
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import PutCheck, Register, RegisterChecked
 from waypost.errors import Rejected
 from waypost.model import Instance
 

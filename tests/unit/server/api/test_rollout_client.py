@@ -10,8 +10,8 @@ import waypost
 from tests.support.nodes import LocalServer
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.server.api.tokens import enforce, token_for
+from waypost._base.protocol.access.identities import Grants
 from waypost._client import rollouts
-from waypost._protocol.access.identities import Grants
 from waypost._server.features.traffic import routing
 from waypost.errors import Invalid, Unavailable, UnknownRollout
 

@@ -7,9 +7,9 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import PutKey, Register
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import PutKey, Register
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.runtime.problems import Shows, per_service
 from waypost.model import Instance
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.nodes import LocalServer
-from waypost._protocol.routing.offers import serving
+from waypost._base.protocol.routing.offers import serving
 from waypost.model import Instance
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
-from waypost._protocol.native.commands import Sweep
+from waypost._base.protocol.native.commands import Sweep
 from waypost.errors import UnknownService
 from waypost.model import Instance
 

@@ -9,11 +9,11 @@ from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import SetRouting
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import SetRouting
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic import routing
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost.errors import Invalid

@@ -10,8 +10,8 @@ from benchmarks.stalls import SHAPES, stalls
 from tests.support.nodes import LocalServer
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
-from waypost._protocol.native.commands import Command, Register, SetHealth
-from waypost._protocol.routing.queries import select
+from waypost._base.protocol.native.commands import Command, Register, SetHealth
+from waypost._base.protocol.routing.queries import select
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import Instance, Query
 

@@ -19,14 +19,14 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.exposition import parse_metrics
 from tests.unit.server.api.tokens import enforce, token_for
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.diagnostics import ServiceTraffic
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.routing.rollouts import VersionShare
 from waypost._cli import describe
 from waypost._client.registry import core_of
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native import wire
-from waypost._protocol.native.diagnostics import ServiceTraffic
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
-from waypost._protocol.routing.rollouts import VersionShare
 from waypost._server.features.traffic.slots import SLOT_S
 from waypost.model import Instance
 

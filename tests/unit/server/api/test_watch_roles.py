@@ -13,10 +13,10 @@ from tests.support.scripted_node import connect_here
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.unit.server.api.rest.harness import RestHarness
 from tests.unit.server.api.rest.test_streams import Event, take, watching
-from waypost._protocol.native.commands import Attach, Deregister, Register, SetRouting, Suspect
-from waypost._protocol.routing.offers import Offers
-from waypost._protocol.routing.roles import Roles
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.native.commands import Attach, Deregister, Register, SetRouting, Suspect
+from waypost._base.protocol.routing.offers import Offers
+from waypost._base.protocol.routing.roles import Roles
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.registry.views import pull_watch
 from waypost.model import Attachment, Instance, Record
 

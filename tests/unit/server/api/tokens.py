@@ -2,8 +2,8 @@
 
 from tests.support.access import dismiss_test
 from tests.support.nodes import LocalServer
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
-from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, principal_of
 
 

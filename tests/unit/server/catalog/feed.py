@@ -1,7 +1,7 @@
 """A helper that applies commands to a catalog as consecutive log entries."""
 
-from waypost._protocol.health_checks import SEVERITIES
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import SEVERITIES
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     LogBatch,

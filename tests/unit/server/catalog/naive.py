@@ -5,7 +5,7 @@ It scans one flat list of dicts, and shares no values.
 
 from typing import Any
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     Deregister,

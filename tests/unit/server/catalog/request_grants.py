@@ -1,6 +1,6 @@
 """The expected permissions of the native requests."""
 
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 
 ANYTHING = "any registered"
 """Marks an operation that every identity may run, whatever its grants."""

@@ -5,15 +5,19 @@ from msgspec.structs import replace
 
 from tests.support.applications import placed, shop
 from tests.unit.server.catalog.test_holders import stamp, tokens, write
-from waypost._protocol.access.holder_certificates import (
+from waypost._base.protocol.access.holder_certificates import (
     holder_key,
     holder_name_and_stamp,
     holder_stamps,
     is_current,
 )
-from waypost._protocol.access.identities import OPERATOR, Grants
-from waypost._protocol.native.applications import APPLICATIONS_MAX, ApplicationRecord, Departure
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import OPERATOR, Grants
+from waypost._base.protocol.native.applications import (
+    APPLICATIONS_MAX,
+    ApplicationRecord,
+    Departure,
+)
+from waypost._base.protocol.native.commands import (
     ActFor,
     Apply,
     LogBatch,
@@ -24,8 +28,8 @@ from waypost._protocol.native.commands import (
     Register,
     SetAccess,
 )
-from waypost._protocol.native.declarations import DeclaredJob
-from waypost._protocol.versions import V1, V2
+from waypost._base.protocol.native.declarations import DeclaredJob
+from waypost._base.protocol.versions import V1, V2
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.configuration.applications import WHY_DEPARTED, has_room
 from waypost._server.catalog.snapshot_format import dump, load

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.health_checks import Check, CheckState, NodeEntry, cut_output
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check, CheckState, NodeEntry, cut_output
+from waypost._base.protocol.native.commands import (
     Command,
     Deregister,
     Detach,

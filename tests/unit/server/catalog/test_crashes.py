@@ -3,7 +3,14 @@
 from msgspec.structs import replace
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.native.commands import Deregister, Detach, Expire, Register, SetHealth, Sweep
+from waypost._base.protocol.native.commands import (
+    Deregister,
+    Detach,
+    Expire,
+    Register,
+    SetHealth,
+    Sweep,
+)
 from waypost._server.catalog.instances.crashes import CRASH_MS, CRASHES_MAX
 from waypost._server.catalog.snapshot_format import dump, load
 

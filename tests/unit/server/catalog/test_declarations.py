@@ -7,10 +7,10 @@ from msgspec.structs import replace
 from tests.support.configurations import CONFIGURATIONS
 from tests.support.routing import canary_rule
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.access.credentials import DNS
-from waypost._protocol.access.identities import Grants, Quota, sha256_of
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.credentials import DNS
+from waypost._base.protocol.access.identities import Grants, Quota, sha256_of
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.commands import (
     ActFor,
     Apply,
     Outcome,
@@ -20,7 +20,7 @@ from waypost._protocol.native.commands import (
     SetAccess,
     SetRouting,
 )
-from waypost._protocol.native.declarations import DeclaredService, EntrySource
+from waypost._base.protocol.native.declarations import DeclaredService, EntrySource
 from waypost._server.catalog.configuration import declarations
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import check_invariants, instance
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import (
     ActFor,
     Command,
     Deregister,
@@ -23,7 +23,7 @@ from waypost._protocol.native.commands import (
     encode_batch,
     encode_part,
 )
-from waypost._protocol.native.wire import WRITES_PER_CLIENT
+from waypost._base.protocol.native.wire import WRITES_PER_CLIENT
 from waypost._server.catalog import deduplication
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import EXPIRY_MS, Origins

@@ -2,9 +2,9 @@
 
 import pytest
 
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.commands import (
     AddCredential,
     Command,
     EndLogin,

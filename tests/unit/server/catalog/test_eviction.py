@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from tests.support.routing import canary_rule, rejecting_rule
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.eviction import HOLD_MS, TABLE, Case, Census, decide
 from waypost.model import Instance, Record, Silence
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native.commands import Register
 from waypost._server.catalog.history import BYTES_MAX, Author, EntryChanges, History, _decompress
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.snapshot_format import dump, load

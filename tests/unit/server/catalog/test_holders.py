@@ -2,14 +2,14 @@
 
 import pytest
 
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.identities import (
     CREDENTIALS_MAX,
     HOLDERS_MAX,
     OPERATOR,
     Grants,
     validate_identity,
 )
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     ActFor,
     AddCredential,
     Apply,

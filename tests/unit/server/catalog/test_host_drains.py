@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.access.identities import EVERYTHING, Grants, Identity, Quota
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import EVERYTHING, Grants, Identity, Quota
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import (
     ActFor,
     Command,
     Deregister,

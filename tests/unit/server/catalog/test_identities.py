@@ -3,8 +3,8 @@
 import pytest
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.access.identities import CREDENTIALS_MAX, Grants, Identity
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import CREDENTIALS_MAX, Grants, Identity
+from waypost._base.protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
     AddCredential,

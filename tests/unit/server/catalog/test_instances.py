@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     Deregister,

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native.commands import (
     Attach,
     CheckKey,
     CloseLockSession,

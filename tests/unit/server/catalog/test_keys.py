@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.access.identities import Grants, Identity
-from waypost._protocol.native.commands import ReadKey
+from waypost._base.protocol.access.identities import Grants, Identity
+from waypost._base.protocol.native.commands import ReadKey
 from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, TOMBSTONES_MAX, KeyTable, Pair
 from waypost._server.registry.views.filtered_catalog import readable_chunks

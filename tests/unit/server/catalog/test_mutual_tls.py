@@ -3,9 +3,9 @@
 from msgspec.structs import replace
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.commands import (
     AddCredential,
     Apply,
     Command,
@@ -16,7 +16,7 @@ from waypost._protocol.native.commands import (
     RevokeIdentity,
     SetMutualTls,
 )
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost.model import MTLS_KEY, SITE_KEY
 

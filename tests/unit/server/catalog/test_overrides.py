@@ -5,9 +5,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.access.identities import Grants, Identity, Quota
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants, Identity, Quota
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import (
     ActFor,
     Attach,
     Command,

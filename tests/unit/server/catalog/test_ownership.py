@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed
-from waypost._protocol.access.identities import OPERATOR, Grants, Quota
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import OPERATOR, Grants, Quota
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native.commands import (
     ActFor,
     Attach,
     ClientCommand,

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from tests.support.frame_kinds import REQUEST_KINDS
 from tests.unit.server.catalog.feed import Feed
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.access.identities import (
     Grants,
     Identity,
     covers,
@@ -20,11 +20,11 @@ from waypost._protocol.access.identities import (
     covers_service,
     validate_grants,
 )
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native import wire
-from waypost._protocol.native.applications import ApplicationRecord
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.applications import ApplicationRecord
+from waypost._base.protocol.native.commands import (
     ActFor,
     AddCredential,
     AdmitNode,
@@ -87,7 +87,7 @@ from waypost._protocol.native.commands import (
     Sweep,
     Transact,
 )
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._server.catalog import apply
 from waypost._server.catalog.access.grants import may_request
 from waypost._server.catalog.access.permissions import may

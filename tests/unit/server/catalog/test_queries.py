@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.server.catalog.feed import instance
-from waypost._protocol.routing.queries import select
+from waypost._base.protocol.routing.queries import select
 from waypost.model import HEALTHS, Health, Instance, Query, Record
 
 

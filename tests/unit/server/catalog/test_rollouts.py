@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from tests.support.routing import canary_rule
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from tests.unit.server.catalog.test_routing import ADMIN, secured
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Apply,
     CheckKey,
     Deregister,
@@ -17,9 +17,9 @@ from waypost._protocol.native.commands import (
     SetRouting,
     Transact,
 )
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rules import RolloutState, RoutingRule
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rules import RolloutState, RoutingRule
 from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.ownership import ROUTING

@@ -8,8 +8,8 @@ import pytest
 
 from tests.support.routing import canary_rule
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.access.identities import OPERATOR, Grants, Quota
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import OPERATOR, Grants, Quota
+from waypost._base.protocol.native.commands import (
     ActFor,
     Deregister,
     LogBatch,
@@ -21,7 +21,7 @@ from waypost._protocol.native.commands import (
     SetAccess,
     SetRouting,
 )
-from waypost._protocol.routing.rules import RolloutState, RoutingRule
+from waypost._base.protocol.routing.rules import RolloutState, RoutingRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.routing import rules
 from waypost._server.catalog.snapshot_format import dump, load

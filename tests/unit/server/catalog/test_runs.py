@@ -3,9 +3,9 @@
 import pytest
 
 from tests.unit.server.catalog.feed import Feed
-from waypost._protocol.native.commands import Apply, Attach, Detach, RecordRun, Register
-from waypost._protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
-from waypost._protocol.native.programs import REPLICAS_MAX
+from waypost._base.protocol.native.commands import Apply, Attach, Detach, RecordRun, Register
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
+from waypost._base.protocol.native.programs import REPLICAS_MAX
 from waypost._server.catalog.configuration.runs import ENDED_MAX, split_runs
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost.model import Instance

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native.commands import Register
 from waypost._server.catalog.tables.sessions import (
     HELD_ROOM_MIN,
     SHARDS,

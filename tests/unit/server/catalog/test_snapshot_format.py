@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from tests.unit.server.catalog.workload import batches
-from waypost._protocol.health_checks import Check, CheckState, NodeEntry
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._base.protocol.native.commands import (
     Attach,
     Expire,
     LogBatch,

@@ -10,7 +10,7 @@ from tests.support.network_guard.plugin import guard_environment
 from tests.support.paths import ROOT
 from tests.unit.server.catalog.feed import Feed, check_invariants, instance
 from tests.unit.server.catalog.workload import batches
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     Deregister,

@@ -16,7 +16,7 @@ from hypothesis.stateful import (
 
 from tests.unit.server.catalog.feed import check_invariants
 from tests.unit.server.catalog.naive import Entry, Naive
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     Deregister,

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from tests.unit.server.catalog.feed import Feed, instance
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native.commands import (
     Attach,
     CheckKey,
     Command,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     AdmitNode,
     Command,
     DismissNode,

@@ -6,8 +6,8 @@ from typing import Literal
 
 from msgspec import structs
 
-from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check, CheckStatus, NodeEntry
+from waypost._base.protocol.native.commands import (
     Attach,
     CheckKey,
     CloseLockSession,

@@ -11,19 +11,19 @@ from tests.support.clusters import Cluster
 from tests.support.next_release import NEXT_VERSION, support_next_version
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
-from waypost._consensus.core.entry import Ballot
-from waypost._consensus.core.follower import Follower
-from waypost._consensus.core.messages import Append
-from waypost._protocol.native.admin_wire import ClusterRequest
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.commands import (
     FireEvent,
     LogBatch,
     RaiseVersion,
     SetAccess,
     decode_part,
 )
-from waypost._protocol.versioned import since
-from waypost._protocol.versions import NEWEST, V1, V2
+from waypost._base.protocol.versioned import since
+from waypost._base.protocol.versions import NEWEST, V1, V2
+from waypost._consensus.core.entry import Ballot
+from waypost._consensus.core.follower import Follower
+from waypost._consensus.core.messages import Append
 from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog

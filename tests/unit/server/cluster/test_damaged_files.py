@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._protocol.native.commands import PutKey
+from waypost._base.protocol.native.commands import PutKey
 from waypost._server.app import Server
 from waypost._server.cluster.data_directory import check_data_files
 from waypost._server.cluster.node_config import NodeConfig

@@ -8,9 +8,9 @@ import pytest
 
 import waypost
 from tests.support.clusters import Cluster
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import FrameReader, encode_frame
-from waypost._protocol.versions import NEWEST, Build
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
+from waypost._base.protocol.versions import NEWEST, Build
 from waypost._server.pki.cluster_secret import generate_cluster_secret, read_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport import peer_frames

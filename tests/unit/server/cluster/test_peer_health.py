@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from waypost._protocol.native.admin_wire import UNREACHABLE, ClusterRequest
+from waypost._base.protocol.native.admin_wire import UNREACHABLE, ClusterRequest
 from waypost._server.cluster import peer_nodes
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

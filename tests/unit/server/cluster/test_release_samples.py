@@ -13,8 +13,8 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.paths import SAMPLES
 from tests.support.release_sample import PARTS, token_of
 from tests.support.secured import bearer
-from waypost._protocol.access.holder_certificates import holder_key, holder_stamps
-from waypost._protocol.versions import V1, V2
+from waypost._base.protocol.access.holder_certificates import holder_key, holder_stamps
+from waypost._base.protocol.versions import V1, V2
 from waypost._server.cluster.data_directory import DirectoryIdentity
 from waypost._server.cluster.inspection import inspect_directory, inspect_snapshot
 from waypost._server.cluster.node_config import NodeConfig

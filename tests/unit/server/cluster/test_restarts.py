@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.versions import NEWEST
 from waypost._server.cluster.inspection import inspect_directory
 from waypost._server.engine.member_runner import RECOVERING
 from waypost._server.registry import cluster_version

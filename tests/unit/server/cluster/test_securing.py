@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.clusters import Cluster
+from waypost._base.net.operator_socket import operator_connection_string
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._client.admin import request_access
-from waypost._net.operator_socket import operator_connection_string
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
-from waypost._protocol.native.admin_wire import AccessRequest
 from waypost._server import app
 from waypost._server.cluster.restore import restore
 from waypost._server.features.access.securing import wait_until_secured

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.waiting import wait_until
-from waypost._protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.reports.traffic import CallCounts, Counts, InstanceCounts, TrafficReport
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

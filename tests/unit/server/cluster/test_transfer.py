@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.support.clusters import Cluster
-from waypost._protocol.native.admin_wire import ClusterRequest
+from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._server.engine.member_engine import MemberEngine
 from waypost.errors import TimedOut, Unavailable
 

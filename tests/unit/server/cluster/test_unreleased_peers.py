@@ -8,7 +8,7 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.process_cluster import RawConnection
 from tests.support.waiting import wait_until
-from waypost._net.host_port import split_host_port
+from waypost._base.net.host_port import split_host_port
 from waypost._server.cluster import bootstrap
 from waypost._server.transport import peer_frames
 from waypost.errors import Invalid

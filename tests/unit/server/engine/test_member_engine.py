@@ -11,9 +11,9 @@ import pytest
 
 from simulator.simdisk import SimDisk
 from tests.support.waiting import wait_until
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.agent_wire import AgentReport
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.agent_wire import AgentReport
+from waypost._base.protocol.native.commands import (
     ActFor,
     Attach,
     Command,
@@ -25,7 +25,7 @@ from waypost._protocol.native.commands import (
     SetHealth,
     encode_part,
 )
-from waypost._protocol.native.wire import Resolve
+from waypost._base.protocol.native.wire import Resolve
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node

@@ -12,17 +12,10 @@ from msgspec.structs import replace
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, connected, connection_string_for
 from tests.virtual.deployment import advance
-from waypost._client.admin import (
-    read_application,
-    read_audit,
-    read_backup,
-    request_access,
-    write_application,
-)
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native import wire
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.native.applications import (
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.applications import (
     ApplicationRecord,
     ApplicationState,
     Departure,
@@ -30,9 +23,16 @@ from waypost._protocol.native.applications import (
     RecordedProgram,
     RecordedRelease,
 )
-from waypost._protocol.native.commands import Apply, Attach, PutApplication, RecordRun
-from waypost._protocol.native.declarations import DeclaredWorker
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.native.commands import Apply, Attach, PutApplication, RecordRun
+from waypost._base.protocol.native.declarations import DeclaredWorker
+from waypost._base.protocol.versions import NEWEST
+from waypost._client.admin import (
+    read_application,
+    read_audit,
+    read_backup,
+    request_access,
+    write_application,
+)
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost.errors import Denied, Invalid, Rejected, Unauthenticated

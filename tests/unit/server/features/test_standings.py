@@ -10,8 +10,8 @@ from tests.support.native_peer import Peer
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connected
 from tests.support.standings import confirmation, put_record, record_on
-from waypost._protocol.native import wire
-from waypost._protocol.native.standing import Standing, StandingRequest, decode_standing
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.standing import Standing, StandingRequest, decode_standing
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]
 

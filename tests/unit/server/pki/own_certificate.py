@@ -6,7 +6,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from waypost._protocol.access.certificates import (
+from waypost._base.protocol.access.certificates import (
     registry_certificate,
     registry_key,
     server_certificate,

@@ -1,6 +1,6 @@
 """Fakes that record the results of writes and the events of watches."""
 
-from waypost._protocol.native.commands import Outcome
+from waypost._base.protocol.native.commands import Outcome
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost.errors import WaypostError

@@ -11,9 +11,9 @@ import pytest
 
 from tests.support.steps import count_steps
 from tests.unit.server.catalog.feed import Feed
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.json_views import AUDIT_GAPS
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.json_views import AUDIT_GAPS
+from waypost._base.protocol.native.commands import (
     ActFor,
     AddCredential,
     Command,

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
+from waypost._base.protocol.native.commands import ActFor, LogBatch, PutKey, Register
 from waypost._cli.doctor.machine import check_data
-from waypost._protocol.native.commands import ActFor, LogBatch, PutKey, Register
 from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry, names_of
 from waypost._server.catalog.state import Catalog

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.native.commands import LogBatch
+from waypost._base.protocol.native.commands import LogBatch
 from waypost._server.catalog.access.token_expiry import TIME_ENTRY_EVERY_MS
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load

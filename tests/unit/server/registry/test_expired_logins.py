@@ -3,9 +3,9 @@
 import pytest
 
 from tests.unit.server.registry.test_liveness import Cluster, Provider, silence
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.commands import (
     DropTrustRule,
     LogIn,
     PutTrustRule,

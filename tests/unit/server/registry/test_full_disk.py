@@ -11,7 +11,7 @@ import waypost
 from tests.support.clusters import Cluster
 from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server
-from waypost._protocol.native.commands import Attach, Command, Expire, Register, SetHealth
+from waypost._base.protocol.native.commands import Attach, Command, Expire, Register, SetHealth
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.writes.full_disk import Reserve
 from waypost.errors import ReadOnly

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.routing import canary_rule, rejecting_rule
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     Deregister,
@@ -21,8 +21,8 @@ from waypost._protocol.native.commands import (
     Suspect,
     decode_part,
 )
-from waypost._protocol.routing.offers import serving
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.offers import serving
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.keys.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog

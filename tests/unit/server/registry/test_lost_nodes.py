@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from waypost._protocol.native.commands import Command, Expire
+from waypost._base.protocol.native.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.lost_nodes import LOOK_NS, MOVED_MIN, LostNodes, NodeSessions
 

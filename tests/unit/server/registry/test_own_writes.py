@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.nodes import running_server, secured_config
-from waypost._protocol.native.commands import Attach, DropCheck, PutKey
+from waypost._base.protocol.native.commands import Attach, DropCheck, PutKey
 from waypost._server.registry.node import Node
 from waypost.errors import Invalid, ReadOnly, Rejected
 

@@ -8,9 +8,9 @@ from unittest.mock import Mock
 import pytest
 
 from tests.support.nodes import running_server
+from waypost._base.protocol.native.commands import ActFor, Command, LogBatch, PutKey
 from waypost._cli import exits
 from waypost._cli.serve import command as serve
-from waypost._protocol.native.commands import ActFor, Command, LogBatch, PutKey
 from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.data_directory import check_data_files

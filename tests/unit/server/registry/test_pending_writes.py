@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from waypost._protocol.native.provider_wire import Outcomes
+from waypost._base.protocol.native.provider_wire import Outcomes
 from waypost._server.registry.writes import timeouts
 from waypost.errors import TimedOut
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from tests.unit.server.registry.recorders import RecordingOwner
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.commands import (
     Attach,
     Command,
     LogBatch,

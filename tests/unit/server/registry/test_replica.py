@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.registry.recorders import RecordingOwner
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Command,
     Deregister,
     Origin,

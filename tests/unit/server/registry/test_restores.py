@@ -15,10 +15,10 @@ from tests.support.tcp import tcp_server
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.sites.test_apis import hosts
 from tests.unit.server.registry.sites.test_splits import picks, split, watched
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Attach, Expire, Register
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer import live_view
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Attach, Expire, Register
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.cluster import site_links, site_updates
 from waypost._server.cluster.disaster_recovery import force, plan

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from waypost._protocol.native.commands import Attach, Command, Expire, Suspect
+from waypost._base.protocol.native.commands import Attach, Command, Expire, Suspect
 from waypost._server.catalog.instances.sessions import attach
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node

@@ -10,12 +10,18 @@ from typing import Any
 import pytest
 
 from tests.support.paths import ROOT
-from waypost._extensions import apis
-from waypost._protocol.access.identities import Grants, Identity
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native.commands import Apply, Deregister, FireEvent, OpenLockSession, PutKey
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.native.wire import Resolve
+from waypost._base.extensions import apis
+from waypost._base.protocol.access.identities import Grants, Identity
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native.commands import (
+    Apply,
+    Deregister,
+    FireEvent,
+    OpenLockSession,
+    PutKey,
+)
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.wire import Resolve
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog

@@ -8,8 +8,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.server.registry.recorders import Reader
-from waypost._protocol.native.commands import Command, Deregister, LogBatch, Register, SetRouting
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.native.commands import (
+    Command,
+    Deregister,
+    LogBatch,
+    Register,
+    SetRouting,
+)
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import dump, load

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.unit.server.registry.recorders import RecordingOwner
-from waypost._protocol.native.commands import Command, Deregister, Origin, encode_part
+from waypost._base.protocol.native.commands import Command, Deregister, Origin, encode_part
 from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT_NS, Forwarding
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, Forward, Forwarded, ForwardFailed

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Deregister,
     DropKey,

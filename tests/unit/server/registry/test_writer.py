@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import (
     Command,
     Deregister,
     PutIdentity,

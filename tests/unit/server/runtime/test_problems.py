@@ -8,7 +8,7 @@ import pytest
 import uvloop
 
 from tests.support.waiting import wait_until
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.monitor import WINDOW_NS, RecentIncrease
 from waypost._server.runtime.problems import NAMES_MAX, STARTING_NS, Problems, per_service
 

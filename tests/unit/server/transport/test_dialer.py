@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.waiting import wait_until
-from waypost._probes.dialing import NotDialled
+from waypost._client.probes.dialing import NotDialled
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import (

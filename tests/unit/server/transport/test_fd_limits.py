@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from waypost._os.open_files import UNLIMITED, raise_files_max
+from waypost._base.os.open_files import UNLIMITED, raise_files_max
 from waypost._server.transport.fd_limits import Files
 
 

@@ -9,15 +9,15 @@ import pytest
 
 from tests.support.name_server import NameServer
 from tests.support.waiting import wait_until
+from waypost._base.net import host_names
+from waypost._base.net.host_names import THREADS_MAX, HostNames
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._client.link.connection import ClientOrigin, open_connection
-from waypost._net import host_names
-from waypost._net.host_names import THREADS_MAX, HostNames
-from waypost._net.host_port import split_host_port
-from waypost._probes.probe import Probes
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.access.addresses import Address
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.frames import encode_frame
+from waypost._client.probes.probe import Probes
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.app import Server
 from waypost._server.cluster import bootstrap
 from waypost._server.config import NodeConfig, ServerConfig

@@ -11,9 +11,9 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import FrameReader, encode_frame
-from waypost._protocol.versions import NEWEST, Build
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import FrameReader, encode_frame
+from waypost._base.protocol.versions import NEWEST, Build
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     MEMBER,

@@ -21,13 +21,13 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.protocol.routing.weights import warning_weight, with_warning_weight
 from waypost._compat.facts import from_addresses, ports_in, to_consul, whole_weight
 from waypost._compat.listings import weights_to_restore
 from waypost._compat.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
 from waypost._compat.sync.http_backend import HttpBackend, paced, refusal
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.pipelining import PipelinedResponse, get_each
-from waypost._protocol.routing.weights import warning_weight, with_warning_weight
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 from waypost.model import NO_PORT, Health
 

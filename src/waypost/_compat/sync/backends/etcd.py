@@ -31,6 +31,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
 from waypost._compat.sync.backend import NOT_A_COPY, SingleWrites
 from waypost._compat.sync.entries import (
     ID_KEY,
@@ -43,7 +44,6 @@ from waypost._compat.sync.entries import (
     split_address,
 )
 from waypost._compat.sync.location import Location
-from waypost._decoding import UNDECODABLE
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient, load_grpc
 from waypost._server.etcd_client.settings import EtcdSettings

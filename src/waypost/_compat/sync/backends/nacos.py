@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.net.host_port import join_host_port
 from waypost._compat.nacos.instances import Host, health_of, host_of, instance_of, is_dubbo
 from waypost._compat.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
 from waypost._compat.sync.backend import for_each
@@ -34,7 +35,6 @@ from waypost._compat.sync.entries import (
 from waypost._compat.sync.http_backend import HttpBackend, paced
 from waypost._compat.sync.location import Location
 from waypost._compat.sync.nacos_api import NO_SUCH_API, NacosApi, Registration
-from waypost._net.host_port import join_host_port
 from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
 from waypost.model import NACOS_NAME_KEY, Instance, Record, ServiceName, dotted_name
 

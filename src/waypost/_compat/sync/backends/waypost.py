@@ -19,24 +19,27 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
-from waypost._compat.nacos.names import config_key
-from waypost._compat.sync.backend import TIMEOUT_S, Backend
-from waypost._compat.sync.entries import MARK, BackendEntry, SyncStep
-from waypost._compat.sync.location import Location
-from waypost._connection_files import ADDRESS_VARIABLE
-from waypost._protocol.access.addresses import ADDRESS_DEFAULT, parse_addresses
-from waypost._protocol.access.connection_string import ConnectionString, parse_connection_string
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import (
+from waypost._base.connection_files import ADDRESS_VARIABLE
+from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT, parse_addresses
+from waypost._base.protocol.access.connection_string import (
+    ConnectionString,
+    parse_connection_string,
+)
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import (
     ClientCommand,
     Deregister,
     Refused,
     Register,
     SetHealth,
 )
-from waypost._protocol.routing.offers import Offers
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.offers import Offers
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
+from waypost._compat.nacos.names import config_key
+from waypost._compat.sync.backend import TIMEOUT_S, Backend
+from waypost._compat.sync.entries import MARK, BackendEntry, SyncStep
+from waypost._compat.sync.location import Location
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownInstance, UnknownService
 from waypost.model import Change, InstanceId, Query, Record, ServiceName, validate_instance

@@ -25,6 +25,8 @@ from urllib.parse import quote_plus, unquote_plus
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.net.host_names import lookup_allowance_s
+from waypost._base.protocol.schemes import declares_tls
 from waypost._compat.nacos.names import DEFAULT_GROUP, NAME_KEYS, PUBLIC, name_of, read_name
 from waypost._compat.sync.backend import NOT_A_COPY, TIMEOUT_S, SingleWrites, for_each
 from waypost._compat.sync.entries import (
@@ -38,8 +40,6 @@ from waypost._compat.sync.entries import (
     split_address,
 )
 from waypost._compat.sync.location import Location
-from waypost._net.host_names import lookup_allowance_s
-from waypost._protocol.schemes import declares_tls
 from waypost.errors import Invalid, Rejected, Unavailable
 from waypost.model import NO_PORT, Instance, dotted_name
 

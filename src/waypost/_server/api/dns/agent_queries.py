@@ -8,7 +8,7 @@ import asyncio
 
 import msgspec
 
-from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
+from waypost._base.protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._server.api.dns.answers import AnswerCopy, ZoneAnswer, digest_of
 from waypost._server.api.dns.large_queries import LargeQueries
 from waypost._server.api.dns.message import (

@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final
 
-from waypost._net.host_port import split_host_port
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.api.dns.names import read_host
 from waypost._server.catalog.rows import Row, pack
 from waypost._server.registry.namespaces import DnsScope

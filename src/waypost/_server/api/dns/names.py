@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._net.name_caches import name_cache
-from waypost._protocol.calls.service_hosts import (
+from waypost._base.net.name_caches import name_cache
+from waypost._base.protocol.calls.service_hosts import (
     DOMAINS,
     Candidate,
     parse_list_host,

@@ -7,8 +7,8 @@ service's routing rule gives the instance (``Offer.weight``), or else its effect
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from waypost._protocol.routing.offers import Candidate, Offer, Offers
-from waypost._protocol.routing.weights import effective_weight
+from waypost._base.protocol.routing.offers import Candidate, Offer, Offers
+from waypost._base.protocol.routing.weights import effective_weight
 from waypost._server.api.dns.answers import DnsRecord
 from waypost._server.api.dns.message import (
     AAAA,

@@ -7,12 +7,12 @@ import socket
 import time
 from typing import Final, NamedTuple
 
-from waypost._net.ip import is_loopback
-from waypost._os.log_limit import LogLimit
-from waypost._os.rng import random
-from waypost._protocol.access.credentials import DNS, AuthMode
-from waypost._protocol.problems import NodeProblem
-from waypost._protocol.versions import V2
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.log_limit import LogLimit
+from waypost._base.os.rng import random
+from waypost._base.protocol.access.credentials import DNS, AuthMode
+from waypost._base.protocol.problems import NodeProblem
+from waypost._base.protocol.versions import V2
 from waypost._server.api.dns.agent_queries import AgentQueries
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.forwarder import (

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.calls.service_hosts import DOMAINS
+from waypost._base.protocol.calls.service_hosts import DOMAINS
 
 DATACENTER: Final = "dc1"
 TTL_S_MAX: Final = 86_400

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from msgspec import structs
 
-from waypost._net.host_names import HostNames
-from waypost._net.ip import is_loopback
-from waypost._os.rng import random
+from waypost._base.net.host_names import HostNames
+from waypost._base.net.ip import is_loopback
+from waypost._base.os.rng import random
 from waypost._server.api.dns.answers import put_in_order
 from waypost._server.api.dns.forwarder import (
     TARGET_RECORDS_MAX,

@@ -16,9 +16,9 @@ from typing import Final, Protocol
 
 import msgspec
 
-from waypost._protocol.calls.service_hosts import Candidate
-from waypost._protocol.routing.offers import candidate_of
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.calls.service_hosts import Candidate
+from waypost._base.protocol.routing.offers import candidate_of
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.api.dns import message
 from waypost._server.api.dns.answers import MANY, DnsRecord, LargeAnswer, ZoneAnswer
 from waypost._server.api.dns.message import (

@@ -17,9 +17,9 @@ lazy from html import escape
 import msgspec
 from msgspec.structs import replace
 
-from waypost._net.ip import read_address
-from waypost._protocol.access.credentials import AuthMode
-from waypost._protocol.access.identities import Grants
+from waypost._base.net.ip import read_address
+from waypost._base.protocol.access.credentials import AuthMode
+from waypost._base.protocol.access.identities import Grants
 from waypost._server.api.http_server.app import AnyApi, AtOnce
 from waypost._server.api.http_server.errors import headers_of, status_of
 from waypost._server.api.http_server.hosts import Hosts

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Final
 lazy import fcntl
 
-from waypost._net.host_names import routed_address
-from waypost._net.ip import is_loopback, read_address
+from waypost._base.net.host_names import routed_address
+from waypost._base.net.ip import is_loopback, read_address
 from waypost._server.api.http_server.errors import UnknownHost
 
 if sys.platform != "linux":

@@ -1,7 +1,7 @@
 """Serve the operator socket, a Unix socket for local administration.
 
-Only root and the user that runs the node may use the socket. See ``_net/operator_socket.py`` for
-how the socket is created and how its users are identified.
+Only root and the user that runs the node may use the socket. See ``_base/net/operator_socket.py``
+for how the socket is created and how its users are identified.
 """
 
 import asyncio
@@ -10,15 +10,15 @@ import os
 from pathlib import Path
 from typing import Final, cast
 
-from waypost._net.host_port import join_host_port, split_host_port
-from waypost._net.operator_socket import (
+from waypost._base.net.host_port import join_host_port, split_host_port
+from waypost._base.net.operator_socket import (
     CONNECTION_STRING_REQUEST,
     SOCKET_FILE,
     bind_socket,
     link_socket,
     operator_at,
 )
-from waypost._protocol.access.connection_string import connection_text
+from waypost._base.protocol.access.connection_string import connection_text
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.pki.operator_token import operator_token

@@ -8,7 +8,7 @@ from collections import deque
 from typing import Final, Protocol
 from urllib.parse import unquote_to_bytes
 
-from waypost._net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
+from waypost._base.net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.api.http_server.request import (
     HEADER_BYTES,

@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping
 from typing import Final, cast
 from urllib.parse import parse_qsl
 
-from waypost._protocol.calls.call_target import PROBE_HEADER
-from waypost._protocol.durations import parse_duration
+from waypost._base.protocol.calls.call_target import PROBE_HEADER
+from waypost._base.protocol.durations import parse_duration
 from waypost._server.api.http_server.errors import (
     BodyTooLarge,
     BodyTooSlow,

@@ -10,10 +10,10 @@ from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._protocol.access.certificates import client_certificate, requested_key
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.application_requests import decode_application_request
-from waypost._protocol.native.configuration import decode_configuration_request
+from waypost._base.protocol.access.certificates import client_certificate, requested_key
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.application_requests import decode_application_request
+from waypost._base.protocol.native.configuration import decode_configuration_request
 from waypost._server.api.native.requester import Requester, within_limits
 from waypost._server.features.container import Features
 from waypost._server.registry.operations.node_registry import NodeRegistry

@@ -4,9 +4,9 @@ import asyncio
 from functools import partial
 from typing import Protocol
 
-from waypost._protocol.check_validation import validate_node_name
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.agent_wire import AgentQuery, AgentReply
+from waypost._base.protocol.check_validation import validate_node_name
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._server.api.native.requester import Requester, Work, within_limits
 from waypost._server.features.agents.machine_checks import RUN_AGENT
 from waypost._server.features.agents.sessions import ForwardingAgent

@@ -4,10 +4,10 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from waypost._protocol.check_validation import validate_checks
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.check_validation import validate_checks
+from waypost._base.protocol.field_limits import validate_fields
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import (
     CheckCommand,
     ClientCommand,
     Deregister,

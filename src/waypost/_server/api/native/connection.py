@@ -10,12 +10,17 @@ import logging
 from collections.abc import Callable
 from typing import Final, cast
 
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.check_validation import validate_node
-from waypost._protocol.health_checks import NodeEntry
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
-from waypost._protocol.native.standing import STANDING_INTERVAL_S
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.check_validation import validate_node
+from waypost._base.protocol.health_checks import NodeEntry
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.frames import (
+    HANDSHAKE_BYTES_MAX,
+    Frame,
+    FrameReader,
+    encode_frame,
+)
+from waypost._base.protocol.native.standing import STANDING_INTERVAL_S
 from waypost._server.api.native.agent_requests import AgentApis
 from waypost._server.api.native.framed_connection import SILENT_MS, FramedConnection
 from waypost._server.api.native.handler import RequestHandler

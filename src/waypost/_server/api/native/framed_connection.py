@@ -10,8 +10,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.native import wire
-from waypost._protocol.native.frames import Frame, encode_frame
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.frames import Frame, encode_frame
 from waypost._server.catalog.access.permissions import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls

@@ -8,13 +8,13 @@ dict.
 from functools import partial
 from typing import Final
 
-from waypost._decoding import UNDECODABLE
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Command, Detach, Origin, Outcome, encode_part
-from waypost._protocol.native.standing import StandingRequest, decode_standing_request
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Command, Detach, Origin, Outcome, encode_part
+from waypost._base.protocol.native.standing import StandingRequest, decode_standing_request
 from waypost._server.api.native import admin_requests, agent_requests, lookups, service_requests
 from waypost._server.api.native.admin_requests import Backup
 from waypost._server.api.native.agent_requests import AgentApis

@@ -5,10 +5,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import Grants, Whoami
-from waypost._protocol.health_checks import SEVERITIES, CheckState
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.routing.readiness import decode_ready
+from waypost._base.protocol.access.identities import Grants, Whoami
+from waypost._base.protocol.health_checks import SEVERITIES, CheckState
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.routing.readiness import decode_ready
 from waypost._server.api.native.requester import Requester, within_limits
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.bundle import node_bundle

@@ -6,9 +6,9 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.native import wire
-from waypost._protocol.native.wire import TASKS_MAX
+from waypost._base.protocol.field_limits import validate_fields
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.wire import TASKS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.features.access.service_certificates import name_and_stamp
 from waypost._server.features.container import Features

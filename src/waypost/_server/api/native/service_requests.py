@@ -5,19 +5,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.mutual_tls import (
+from waypost._base.protocol.access.mutual_tls import (
     MESSAGE_BYTES_MAX,
     decode_inbound_report,
     decode_protection_request,
     decode_sign_request,
     validate_callers,
 )
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Deregister
-from waypost._protocol.reports.attempts import ATTEMPT_REPORT_BYTES_MAX, decode_attempt_report
-from waypost._protocol.reports.traffic import REPORT_BYTES_MAX, decode_report
-from waypost._protocol.routing.rollouts import decode_rollout
+from waypost._base.protocol.field_limits import validate_fields
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Deregister
+from waypost._base.protocol.reports.attempts import ATTEMPT_REPORT_BYTES_MAX, decode_attempt_report
+from waypost._base.protocol.reports.traffic import REPORT_BYTES_MAX, decode_report
+from waypost._base.protocol.routing.rollouts import decode_rollout
 from waypost._server.api.native.requester import Requester, Work, within_limits
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watches import NativeWatches

@@ -6,8 +6,8 @@ derives from the name and the client's identity.
 
 from functools import partial
 
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Attach, Command, Detach, Outcome, encode_part
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Attach, Command, Detach, Outcome, encode_part
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.features.container import Features

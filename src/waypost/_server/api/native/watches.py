@@ -13,11 +13,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.calls.call_settings import NO_CALL_SETTINGS
-from waypost._protocol.native import wire
-from waypost._protocol.reports.traffic import CONSUMER_CHARS_MAX
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.reports.traffic import CONSUMER_CHARS_MAX
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.catalog.access.grants import may_request, may_see_namespace

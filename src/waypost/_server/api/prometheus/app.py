@@ -18,10 +18,10 @@ from typing import Final
 
 import msgspec
 
-from waypost._net.host_port import join_host_port
-from waypost._protocol.calls.destinations import destination_of
-from waypost._protocol.native.wire import Resolve
-from waypost._protocol.schemes import scheme_of
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.calls.destinations import destination_of
+from waypost._base.protocol.native.wire import Resolve
+from waypost._base.protocol.schemes import scheme_of
 from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request

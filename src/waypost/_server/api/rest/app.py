@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.json_views import instance_view
-from waypost._protocol.routing.queries import select
+from waypost._base.protocol.json_views import instance_view
+from waypost._base.protocol.routing.queries import select
 from waypost._server.api.http_server.app import AtOnce, HttpApi, Response
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request

@@ -9,10 +9,10 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from waypost._protocol.check_validation import validate_check_count, validate_checks
-from waypost._protocol.health_checks import Check
-from waypost._protocol.json_views import InstanceView
-from waypost._protocol.overrides import REASON_CHARS_MAX
+from waypost._base.protocol.check_validation import validate_check_count, validate_checks
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.json_views import InstanceView
+from waypost._base.protocol.overrides import REASON_CHARS_MAX
 from waypost._server.api.rest.check_bodies import OwnCheck
 from waypost._server.api.rest.errors import Problem
 from waypost._server.api.rest.field_types import (

@@ -5,7 +5,7 @@ from typing import Concatenate, Final
 
 import msgspec
 
-from waypost._protocol.health_checks import Check
+from waypost._base.protocol.health_checks import Check
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.validation import Parameters, sender_of

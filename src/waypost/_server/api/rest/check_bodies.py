@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.health_checks import (
     INTERVAL_MS_DEFAULT,
     Check,
     CheckKind,

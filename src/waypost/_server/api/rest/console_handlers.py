@@ -10,11 +10,11 @@ lazy import gzip
 
 import msgspec
 
-from waypost._protocol.access.identities import grants_text
-from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.native.diagnostics import Failure, ServiceDetails
-from waypost._protocol.native.wire import AUDIT, Inspect
-from waypost._protocol.timestamps import parse_time
+from waypost._base.protocol.access.identities import grants_text
+from waypost._base.protocol.json_views import InstanceView, instance_view
+from waypost._base.protocol.native.diagnostics import Failure, ServiceDetails
+from waypost._base.protocol.native.wire import AUDIT, Inspect
+from waypost._base.protocol.timestamps import parse_time
 from waypost._server.api.http_server.app import Response, response_of
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.request import Request

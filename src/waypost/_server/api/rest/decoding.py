@@ -5,8 +5,8 @@ from typing import Any, Final, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.field_limits import validate_json_size
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.field_limits import validate_json_size
 from waypost._server.api.http_server.validation import listed
 from waypost._server.api.rest.bodies import Batch
 from waypost.errors import Invalid, did_you_mean, none_of

@@ -6,11 +6,11 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.json_views import instance_view
-from waypost._protocol.native.programs import not_a_service
-from waypost._protocol.native.provider_wire import Drained
-from waypost._protocol.native.wire import Consistency, Resolve
-from waypost._protocol.routing.fallbacks import NO_FALLBACK
+from waypost._base.protocol.json_views import instance_view
+from waypost._base.protocol.native.programs import not_a_service
+from waypost._base.protocol.native.provider_wire import Drained
+from waypost._base.protocol.native.wire import Consistency, Resolve
+from waypost._base.protocol.routing.fallbacks import NO_FALLBACK
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.validation import read_number

@@ -5,8 +5,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from waypost._protocol.access.key_names import full_key, quoted_key, short_key
-from waypost._protocol.native.commands import DropKey, PutKey
+from waypost._base.protocol.access.key_names import full_key, quoted_key, short_key
+from waypost._base.protocol.native.commands import DropKey, PutKey
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call

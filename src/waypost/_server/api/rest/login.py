@@ -15,9 +15,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.credentials import ANYONE, TOKEN_PREFIX, validate_token
-from waypost._protocol.access.identities import sha256_of
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.credentials import ANYONE, TOKEN_PREFIX, validate_token
+from waypost._base.protocol.access.identities import sha256_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, Header

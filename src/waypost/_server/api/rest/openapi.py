@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._installation import __version__
+from waypost._base.installation import __version__
 from waypost._server.api.http_server.router import Route
 from waypost._server.api.rest.bodies import ChangeEvent
 from waypost._server.api.rest.call import PATH_PARAMETERS, Handler

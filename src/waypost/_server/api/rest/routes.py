@@ -6,18 +6,23 @@ cannot disagree.
 
 from typing import Final
 
-from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
-from waypost._protocol.native.diagnostics import Overview, PastChanges, ServiceTraffic, TrafficList
-from waypost._protocol.native.placements import ApplicationList
-from waypost._protocol.native.programs import ProgramList
-from waypost._protocol.native.search import SearchResults
-from waypost._protocol.native.wire import NodeStatus
-from waypost._protocol.overrides import OverrideList
-from waypost._protocol.reports.attempts import AttemptReport, ReportReceipt
-from waypost._protocol.routing.fallbacks import Fallback
-from waypost._protocol.routing.readiness import READY_PREFIX, ReadyStatus
-from waypost._protocol.routing.rollouts import RolloutList, RolloutStatus
-from waypost._protocol.routing.rules import Split, SplitList
+from waypost._base.protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
+from waypost._base.protocol.native.diagnostics import (
+    Overview,
+    PastChanges,
+    ServiceTraffic,
+    TrafficList,
+)
+from waypost._base.protocol.native.placements import ApplicationList
+from waypost._base.protocol.native.programs import ProgramList
+from waypost._base.protocol.native.search import SearchResults
+from waypost._base.protocol.native.wire import NodeStatus
+from waypost._base.protocol.overrides import OverrideList
+from waypost._base.protocol.reports.attempts import AttemptReport, ReportReceipt
+from waypost._base.protocol.routing.fallbacks import Fallback
+from waypost._base.protocol.routing.readiness import READY_PREFIX, ReadyStatus
+from waypost._base.protocol.routing.rollouts import RolloutList, RolloutStatus
+from waypost._base.protocol.routing.rules import Split, SplitList
 from waypost._server.api.rest import console_handlers, handlers, keys, login, traefik, traffic
 from waypost._server.api.rest.bodies import (
     Alive,

@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.json_views import instance_view
+from waypost._base.protocol.json_views import instance_view
 from waypost._server.api.http_server.request import Request, run_until_disconnect
 from waypost._server.api.rest.bodies import ChangeEvent
 from waypost._server.catalog.rows import Row, unpack

@@ -16,12 +16,12 @@ from typing import Final
 
 import msgspec
 
-from waypost._net.host_port import join_host_port
-from waypost._protocol.calls.destinations import destination_of
-from waypost._protocol.native.wire import Resolve
-from waypost._protocol.routing.offers import Candidate, candidate_of
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.schemes import scheme_of
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.calls.destinations import destination_of
+from waypost._base.protocol.native.wire import Resolve
+from waypost._base.protocol.routing.offers import Candidate, candidate_of
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.schemes import scheme_of
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.rest.call import Call
 from waypost._server.catalog.rows import Row, unpack

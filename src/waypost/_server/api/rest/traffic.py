@@ -4,12 +4,12 @@ from typing import Annotated, Literal, get_args
 
 import msgspec
 
-from waypost._protocol.native.commands import OperatorValues, OverrideField
-from waypost._protocol.reports.attempts import AttemptReport
-from waypost._protocol.routing.readiness import ReadyRequest
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rollouts import RolloutRequest, omitted_fields
-from waypost._protocol.routing.rules import split_of
+from waypost._base.protocol.native.commands import OperatorValues, OverrideField
+from waypost._base.protocol.reports.attempts import AttemptReport
+from waypost._base.protocol.routing.readiness import ReadyRequest
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollouts import RolloutRequest, omitted_fields
+from waypost._base.protocol.routing.rules import split_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.http_server.validation import read_body
 from waypost._server.api.rest.bodies import Done

@@ -26,7 +26,7 @@ commands inside a write request.
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.identities import (
     Grants,
     Identity,
     covers,
@@ -34,8 +34,8 @@ from waypost._protocol.access.identities import (
     covers_service,
     may_register,
 )
-from waypost._protocol.health_checks import NodeName
-from waypost._protocol.native import wire
+from waypost._base.protocol.health_checks import NodeName
+from waypost._base.protocol.native import wire
 from waypost.model import ServiceName, namespace_of
 
 

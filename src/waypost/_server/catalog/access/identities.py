@@ -24,8 +24,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import (
     CREDENTIALS_MAX,
     HOLDERS_MAX,
     IDENTITIES_MAX,
@@ -34,8 +34,8 @@ from waypost._protocol.access.identities import (
     Grants,
     Identity,
 )
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.native.commands import (
     ActFor,
     AddCredential,
     CloseLockSession,

@@ -16,8 +16,8 @@ from typing import Any, Final, get_args
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import (
     EVERYTHING,
     Grants,
     Identity,
@@ -28,10 +28,10 @@ from waypost._protocol.access.identities import (
     key_patterns,
     may_register,
 )
-from waypost._protocol.access.key_names import full_key, quoted_key
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.health_checks import NodeName, alias_target
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.key_names import full_key, quoted_key
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.health_checks import NodeName, alias_target
+from waypost._base.protocol.native.commands import (
     ActFor,
     Apply,
     Attach,
@@ -72,7 +72,7 @@ from waypost._protocol.native.commands import (
     Transact,
     TrustCommand,
 )
-from waypost._protocol.native.declarations import NAMED_KINDS, EntryKey
+from waypost._base.protocol.native.declarations import NAMED_KINDS, EntryKey
 from waypost._server.catalog.access.grants import may_change, may_operate, may_see
 from waypost._server.catalog.access.session_ids import (
     LEASE_PREFIX,

@@ -12,7 +12,7 @@ The id of the lock session itself is a UUID that contains a hash of its owner's 
 from hashlib import sha256
 from typing import Final
 
-from waypost._protocol.access.key_names import short_key
+from waypost._base.protocol.access.key_names import short_key
 from waypost.model import ServiceName
 
 _CLIENT_PREFIX: Final = "by:"

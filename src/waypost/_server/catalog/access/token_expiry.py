@@ -21,9 +21,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import Credential, Downtime, Identity
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.native.commands import ExpireCredentials, Outcome
+from waypost._base.protocol.access.identities import Credential, Downtime, Identity
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.native.commands import ExpireCredentials, Outcome
 from waypost._server.catalog.access import workloads
 from waypost._server.catalog.access.identities import access_changed
 from waypost._server.catalog.state import Catalog

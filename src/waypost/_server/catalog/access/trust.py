@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     AdmitNode,
     DismissNode,
     FinishRotation,

@@ -12,9 +12,9 @@ from typing import Final, Literal
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.claims import Claims
-from waypost._protocol.access.identities import Credential, Grants, Identity
-from waypost._protocol.access.trust_rules import (
+from waypost._base.protocol.access.claims import Claims
+from waypost._base.protocol.access.identities import Credential, Grants, Identity
+from waypost._base.protocol.access.trust_rules import (
     RULES_MAX,
     Match,
     Mismatch,
@@ -26,7 +26,7 @@ from waypost._protocol.access.trust_rules import (
     may_widen,
     rule_name_of,
 )
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     DropTrustRule,
     Outcome,
     PurgeRevoked,

@@ -12,14 +12,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.identities import (
     CREDENTIALS_MAX,
     IDENTITIES_MAX,
     Credential,
     Identity,
 )
-from waypost._protocol.access.trust_rules import PRECEDENTS_MAX, TrustRule, rule_name_of
-from waypost._protocol.native.commands import ActFor, EndLogin, LogIn, Outcome, Refused
+from waypost._base.protocol.access.trust_rules import PRECEDENTS_MAX, TrustRule, rule_name_of
+from waypost._base.protocol.native.commands import ActFor, EndLogin, LogIn, Outcome, Refused
 from waypost._server.catalog.access.identities import ending_by, refusal_of_duplicate
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import IdentityTable
@@ -83,7 +83,7 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
 def _with_precedents(rule: TrustRule, added: tuple[str, ...]) -> TrustRule:
     """Return the rule with more precedents, dropping the oldest ones beyond the limit.
 
-    ``_protocol.access.trust_rules`` explains precedents.
+    ``_base.protocol.access.trust_rules`` explains precedents.
     """
     distinct = tuple(dict.fromkeys(rule.precedents + added))
     return replace(rule, precedents=distinct[-PRECEDENTS_MAX:])

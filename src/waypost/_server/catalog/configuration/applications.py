@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.holder_certificates import holder_key
-from waypost._protocol.access.identities import Credential, FormerHolder, Identity
-from waypost._protocol.access.mutual_tls import BACKDATED_S, LIFETIME_S
-from waypost._protocol.native.applications import (
+from waypost._base.protocol.access.holder_certificates import holder_key
+from waypost._base.protocol.access.identities import Credential, FormerHolder, Identity
+from waypost._base.protocol.access.mutual_tls import BACKDATED_S, LIFETIME_S
+from waypost._base.protocol.native.applications import (
     APPLICATIONS_MAX,
     WRITE_INTERVAL_S,
     Departure,
@@ -21,9 +21,9 @@ from waypost._protocol.native.applications import (
     machine_of_instance,
     short_name,
 )
-from waypost._protocol.native.commands import Outcome, PutApplication, Refused
-from waypost._protocol.native.declarations import NAMED_KINDS, EntryKind
-from waypost._protocol.versions import V2
+from waypost._base.protocol.native.commands import Outcome, PutApplication, Refused
+from waypost._base.protocol.native.declarations import NAMED_KINDS, EntryKind
+from waypost._base.protocol.versions import V2
 from waypost._server.catalog.access.identities import access_changed, without_tokens
 from waypost._server.catalog.configuration.runs import split_runs
 from waypost._server.catalog.instances.registrations import remove

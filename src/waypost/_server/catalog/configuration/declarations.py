@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.identities import (
     EVERYTHING,
     IDENTITIES_MAX,
     IMPLIED,
@@ -29,9 +29,15 @@ from waypost._protocol.access.identities import (
     Grants,
     Identity,
 )
-from waypost._protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
-from waypost._protocol.native.commands import Apply, Outcome, PurgeRevoked, Refused, SetMutualTls
-from waypost._protocol.native.declarations import (
+from waypost._base.protocol.access.trust_rules import TrustRule, oldest_first, rule_name_of
+from waypost._base.protocol.native.commands import (
+    Apply,
+    Outcome,
+    PurgeRevoked,
+    Refused,
+    SetMutualTls,
+)
+from waypost._base.protocol.native.declarations import (
     NAMED_KINDS,
     DeclaredJob,
     DeclaredService,

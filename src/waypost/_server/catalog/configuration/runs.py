@@ -15,8 +15,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.commands import Outcome, RecordRun, Refused
-from waypost._protocol.native.programs import KILLED_AT_STOP, REPLICAS_MAX
+from waypost._base.protocol.native.commands import Outcome, RecordRun, Refused
+from waypost._base.protocol.native.programs import KILLED_AT_STOP, REPLICAS_MAX
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.declarations import Run
 from waypost.errors import Rejected

@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.health_checks import (
     DIALLED_KINDS,
     Check,
     CheckState,
@@ -30,9 +30,15 @@ from waypost._protocol.health_checks import (
     is_agent_session,
     is_live_agent,
 )
-from waypost._protocol.native.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
-from waypost._protocol.routing.preference import REJECTED, tier_of
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._base.protocol.native.commands import (
+    DropCheck,
+    Outcome,
+    PutCheck,
+    Refused,
+    ReportCheck,
+)
+from waypost._base.protocol.routing.preference import REJECTED, tier_of
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.keys.lock_sessions import close_locks_with_lost_checks
 from waypost._server.catalog.state import Catalog

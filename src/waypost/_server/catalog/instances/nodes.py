@@ -12,8 +12,8 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._protocol.health_checks import NodeEntry, NodeName, agent_session
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import NodeEntry, NodeName, agent_session
+from waypost._base.protocol.native.commands import (
     CloseLockSession,
     DropNode,
     Outcome,

@@ -21,8 +21,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.generated_ids import is_generated, primary_id
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.generated_ids import is_generated, primary_id
+from waypost._base.protocol.native.commands import (
     DrainHost,
     OperatorValues,
     Outcome,
@@ -31,8 +31,8 @@ from waypost._protocol.native.commands import (
     Register,
     SetHealth,
 )
-from waypost._protocol.overrides import is_maintenance
-from waypost._protocol.versioned import encoded_size
+from waypost._base.protocol.overrides import is_maintenance
+from waypost._base.protocol.versioned import encoded_size
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.overrides import (
     NO_VALUES,

@@ -11,8 +11,8 @@ arguments because they are faster.
 
 from msgspec.structs import replace
 
-from waypost._protocol.health_checks import worst
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import worst
+from waypost._base.protocol.native.commands import (
     Deregister,
     Outcome,
     ReapCheck,

@@ -7,7 +7,7 @@ instances of a silent session are suspect. The session stays open while it has i
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     Attach,
     Detach,
     Expire,
@@ -16,7 +16,7 @@ from waypost._protocol.native.commands import (
     Suspect,
     Sweep,
 )
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.catalog.instances.checks import set_checked, set_silence
 from waypost._server.catalog.instances.registrations import remove, unknown_session
 from waypost._server.catalog.keys.lock_sessions import session_ended

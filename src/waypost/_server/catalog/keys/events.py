@@ -1,6 +1,6 @@
 """Apply the command that broadcasts a user event."""
 
-from waypost._protocol.native.commands import FireEvent, Outcome
+from waypost._base.protocol.native.commands import FireEvent, Outcome
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.events import UserEvent
 

@@ -14,8 +14,13 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.health_checks import NodeName
-from waypost._protocol.native.commands import CloseLockSession, OpenLockSession, Outcome, Refused
+from waypost._base.protocol.health_checks import NodeName
+from waypost._base.protocol.native.commands import (
+    CloseLockSession,
+    OpenLockSession,
+    Outcome,
+    Refused,
+)
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION

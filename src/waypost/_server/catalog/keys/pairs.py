@@ -10,7 +10,7 @@ from typing import Final, Literal, assert_never
 
 import msgspec
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     CheckKey,
     DropKey,
     KeyOperation,
@@ -18,7 +18,7 @@ from waypost._protocol.native.commands import (
     PutKey,
     ReadKey,
 )
-from waypost._protocol.versions import V2
+from waypost._base.protocol.versions import V2
 from waypost._server.catalog.keys.lock_sessions import unknown_lock_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair

@@ -14,9 +14,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rules import Rollout, RolloutLabel, RolloutState, RoutingRule
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rules import Rollout, RolloutLabel, RolloutState, RoutingRule
 from waypost.model._limits import WHY_CHARS_MAX
 
 REMEMBERED: Final = 10

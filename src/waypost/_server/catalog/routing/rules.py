@@ -22,8 +22,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.mutual_tls import has_mutual_tls
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.mutual_tls import has_mutual_tls
+from waypost._base.protocol.native.commands import (
     ActFor,
     Command,
     Outcome,
@@ -31,7 +31,7 @@ from waypost._protocol.native.commands import (
     SetMutualTls,
     SetRouting,
 )
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.routing import rollouts
 from waypost._server.catalog.state import Catalog

@@ -11,18 +11,18 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.access.identities import Identity
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.health_checks import NodeEntry, NodeName
-from waypost._protocol.native.commands import Outcome
-from waypost._protocol.native.declarations import (
+from waypost._base.protocol.access.identities import Identity
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.health_checks import NodeEntry, NodeName
+from waypost._base.protocol.native.commands import Outcome
+from waypost._base.protocol.native.declarations import (
     DeclaredJob,
     DeclaredService,
     DeclaredWorker,
     EntryKey,
     EntrySource,
 )
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.history import Block, EntryChanges
 from waypost._server.catalog.state import Catalog, Crash, StoredApplication
 from waypost._server.catalog.tables.checks import States

@@ -1,7 +1,7 @@
 """Rebuild a catalog from the decoded frames of a snapshot."""
 
-from waypost._protocol.native.wire import WRITES_PER_CLIENT
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.native.wire import WRITES_PER_CLIENT
+from waypost._base.protocol.versions import NEWEST
 from waypost._server.catalog.deduplication import FIELDS
 from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import pack

@@ -21,7 +21,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.commands import MarkRestored, Outcome, SetRouting
+from waypost._base.protocol.native.commands import MarkRestored, Outcome, SetRouting
 from waypost._server.catalog.instances.checks import SIGNS_OF_LIFE, set_silence
 from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.catalog.routing.rules import set_routing

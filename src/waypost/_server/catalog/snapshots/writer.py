@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.health_checks import NodeEntry, NodeName
+from waypost._base.protocol.health_checks import NodeEntry, NodeName
 from waypost._server.catalog.deduplication import PackedOutcomes, Window
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshots import frames

@@ -9,7 +9,13 @@ from collections.abc import Iterable
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.health_checks import CheckKey, CheckState, NodeName, agent_session, worst
+from waypost._base.protocol.health_checks import (
+    CheckKey,
+    CheckState,
+    NodeName,
+    agent_session,
+    worst,
+)
 from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost._server.indexes import discard_from
 from waypost.model import Health, InstanceId, InstanceKey, Revision, ServiceName, Silence

@@ -4,14 +4,14 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.native.declarations import (
+from waypost._base.protocol.native.declarations import (
     DeclaredJob,
     DeclaredService,
     DeclaredWorker,
     EntryKey,
     EntrySource,
 )
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost.model import ServiceName, SessionId
 
 _UNDECLARED: Final = DeclaredService()

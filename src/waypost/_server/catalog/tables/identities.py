@@ -12,10 +12,10 @@ from itertools import chain
 from operator import attrgetter
 from typing import Final
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import OPERATOR, Identity
-from waypost._protocol.access.trust_rules import TrustRule, rule_name_of
-from waypost._protocol.native.commands import IDENTITY_CHANGED, ActFor, Refused
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import OPERATOR, Identity
+from waypost._base.protocol.access.trust_rules import TrustRule, rule_name_of
+from waypost._base.protocol.native.commands import IDENTITY_CHANGED, ActFor, Refused
 from waypost.model import Revision
 
 LOGOUTS_MAX: Final = 32

@@ -4,8 +4,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._protocol.health_checks import ALIVE, NodeName
-from waypost._protocol.native.commands import OpenLockSession
+from waypost._base.protocol.health_checks import ALIVE, NodeName
+from waypost._base.protocol.native.commands import OpenLockSession
 from waypost._server.indexes import discard_from
 from waypost.model import Revision, ServiceName
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.health_checks import NodeEntry, NodeName
+from waypost._base.protocol.health_checks import NodeEntry, NodeName
 from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost._server.indexes import discard_from
 from waypost.model import InstanceId, InstanceKey, Revision, ServiceName

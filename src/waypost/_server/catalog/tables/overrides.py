@@ -5,8 +5,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.native.commands import OperatorValues, Override, Register
-from waypost._protocol.overrides import maintenance_why, weight_in
+from waypost._base.protocol.native.commands import OperatorValues, Override, Register
+from waypost._base.protocol.overrides import maintenance_why, weight_in
 from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost.model import InstanceKey, ServiceName, namespace_of
 

@@ -9,9 +9,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.access.identities import Quota
-from waypost._protocol.health_checks import CheckKey
-from waypost._protocol.native.commands import Refused
+from waypost._base.protocol.access.identities import Quota
+from waypost._base.protocol.health_checks import CheckKey
+from waypost._base.protocol.native.commands import Refused
 from waypost._server.indexes import add_count
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Rejected

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.rows import pack
 from waypost.model import Revision, ServiceName

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, ValuesView
 from typing import Any
 
-from waypost._protocol.native.commands import Refused
+from waypost._base.protocol.native.commands import Refused
 from waypost._server.catalog.history import Author
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.copy_on_write import Capture, overlay

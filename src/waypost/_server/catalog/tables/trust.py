@@ -8,7 +8,7 @@ from typing import Protocol
 
 import msgspec
 
-from waypost._protocol.native.commands import AdmitNode, Refused
+from waypost._base.protocol.native.commands import AdmitNode, Refused
 from waypost.errors import Invalid, Rejected
 
 

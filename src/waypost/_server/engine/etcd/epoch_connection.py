@@ -28,6 +28,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.core.contract import (
     KIND_BATCH,
     KIND_SEAL,
@@ -40,7 +41,6 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
-from waypost._protocol.problems import NodeProblem
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.engine.etcd.expirer import Expirer
 from waypost._server.engine.etcd.layout import (

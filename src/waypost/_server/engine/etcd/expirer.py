@@ -23,8 +23,8 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.native.commands import Command, encode_batch, encode_part
 from waypost._consensus.core.external import ExternalCore
-from waypost._protocol.native.commands import Command, encode_batch, encode_part
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.engine.etcd.layout import Keys, SnapshotHead, decoded
 from waypost._server.engine.etcd.log import EtcdLog

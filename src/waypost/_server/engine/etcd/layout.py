@@ -31,11 +31,11 @@ from typing import Annotated, Final
 
 import msgspec
 
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.versioned import since
+from waypost._base.protocol.versions import V1, V2
 from waypost._consensus.core.entry import Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._decoding import UNDECODABLE
-from waypost._protocol.versioned import since
-from waypost._protocol.versions import V1, V2
 from waypost._server.etcd_client.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 

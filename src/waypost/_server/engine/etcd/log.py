@@ -21,8 +21,8 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
-from waypost._protocol.problems import NodeProblem
 from waypost._server.engine.etcd.layout import (
     Init,
     Keys,

@@ -12,9 +12,9 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from waypost._base.net.host_port import split_host_port
+from waypost._base.net.ip import is_loopback
 from waypost._consensus.core.epoch import Epoch
-from waypost._net.host_port import split_host_port
-from waypost._net.ip import is_loopback
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, NO_MEMBER, Init, LiveNode, new_ulid
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient

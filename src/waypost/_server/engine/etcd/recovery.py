@@ -14,9 +14,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._base.protocol.native.commands import decode_batch
 from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL
 from waypost._consensus.core.epoch import Epoch
-from waypost._protocol.native.commands import decode_batch
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.failed_entry import FailedEntry, describe_loss
 from waypost._server.catalog.snapshot_format import dump, load

@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
+from waypost._base.protocol.versions import NEWEST
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
-from waypost._protocol.versions import NEWEST
 from waypost._server.engine.etcd.layout import (
     FORMAT,
     NO_MEMBER,

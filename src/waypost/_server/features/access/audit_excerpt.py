@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.json_views import AUDIT_GAPS
-from waypost._protocol.native.applications import environment_of
-from waypost._protocol.native.declarations import NAMED_KINDS
+from waypost._base.protocol.json_views import AUDIT_GAPS
+from waypost._base.protocol.native.applications import environment_of
+from waypost._base.protocol.native.declarations import NAMED_KINDS
 from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost.model import namespace_of
 

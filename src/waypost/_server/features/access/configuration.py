@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import Apply, Refused
-from waypost._protocol.native.configuration import (
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import Apply, Refused
+from waypost._base.protocol.native.configuration import (
     ConfigurationRequest,
     ConfigurationResult,
     validate_entry,
     validate_header,
 )
-from waypost._protocol.native.declarations import (
+from waypost._base.protocol.native.declarations import (
     NAMED_KINDS,
     WEBHOOKS,
     DeclaredService,
@@ -30,7 +30,7 @@ from waypost._protocol.native.declarations import (
     EntryKey,
     key_text,
 )
-from waypost._protocol.routing.rollouts import HOW_TO_REPORT
+from waypost._base.protocol.routing.rollouts import HOW_TO_REPORT
 from waypost._server.catalog.access.grants import viewed_namespace
 from waypost._server.catalog.configuration.declarations import (
     Applicant,

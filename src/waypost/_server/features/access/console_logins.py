@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.access.credentials import AuthMode
-from waypost._protocol.native.commands import LogOut
+from waypost._base.protocol.access.credentials import AuthMode
+from waypost._base.protocol.native.commands import LogOut
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import Revision

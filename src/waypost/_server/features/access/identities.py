@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import (
     IMPLIED,
     Grants,
     Identity,
@@ -27,15 +27,15 @@ from waypost._protocol.access.identities import (
     validate_identity,
     validate_identity_name,
 )
-from waypost._protocol.access.trust_rules import (
+from waypost._base.protocol.access.trust_rules import (
     TrustRule,
     oldest_first,
     rule_name_of,
     validate_trust_rule,
 )
-from waypost._protocol.durations import format_time_left
-from waypost._protocol.native.admin_wire import AccessRequest, AccessState, Ended, IdentityView
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.durations import format_time_left
+from waypost._base.protocol.native.admin_wire import AccessRequest, AccessState, Ended, IdentityView
+from waypost._base.protocol.native.commands import (
     AddCredential,
     Command,
     DropTrustRule,

@@ -26,8 +26,8 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import astuple
 
-from waypost._protocol.access.credentials import ANYONE, DNS, WITHOUT_TOKEN
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.credentials import ANYONE, DNS, WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import (
     IMPLIED,
     OPERATOR,
     Grants,
@@ -35,9 +35,9 @@ from waypost._protocol.access.identities import (
     covers_service,
     may_register,
 )
-from waypost._protocol.access.key_names import quoted_key
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.key_names import quoted_key
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.native.commands import (
     Apply,
     CloseLockSession,
     Command,
@@ -45,8 +45,8 @@ from waypost._protocol.native.commands import (
     ReadKey,
     Refused,
 )
-from waypost._protocol.native.declarations import EntryChange
-from waypost._protocol.native.wire import encode
+from waypost._base.protocol.native.declarations import EntryChange
+from waypost._base.protocol.native.wire import encode
 from waypost._server.catalog.access.grants import may_request
 from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.access.session_ids import session_of

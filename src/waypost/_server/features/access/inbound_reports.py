@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.mutual_tls import (
+from waypost._base.protocol.access.mutual_tls import (
     LIFETIME_S,
     OVERDUE_S,
     Admission,
@@ -28,8 +28,8 @@ from waypost._protocol.access.mutual_tls import (
     decode_inbound_report,
     has_mutual_tls,
 )
-from waypost._protocol.native import wire
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.indexes import add_count, discard_from

@@ -28,11 +28,11 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 lazy import httpx2
 lazy import jwt
 
-from waypost._net.tls import clean_copy
-from waypost._protocol.access.trust_rules import TrustRule, claimed_issuer, is_safe_url
+from waypost._base.net.tls import clean_copy
+from waypost._base.protocol.access.trust_rules import TrustRule, claimed_issuer, is_safe_url
+from waypost._base.user_files import read_user_file
 from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
 from waypost._server.features.access.signature_checks import InTurn, at_once
-from waypost._user_files import read_user_file
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
 FETCH_S: Final = 3.0

@@ -14,10 +14,14 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.call_grants import caller_text
-from waypost._protocol.access.holder_certificates import holder_stamps, identity_of_name, is_current
-from waypost._protocol.access.identities import Grants, covers_service
-from waypost._protocol.access.mutual_tls import (
+from waypost._base.protocol.access.call_grants import caller_text
+from waypost._base.protocol.access.holder_certificates import (
+    holder_stamps,
+    identity_of_name,
+    is_current,
+)
+from waypost._base.protocol.access.identities import Grants, covers_service
+from waypost._base.protocol.access.mutual_tls import (
     NO_STAMP,
     Admission,
     InboundReport,
@@ -28,9 +32,9 @@ from waypost._protocol.access.mutual_tls import (
     Verdict,
     has_mutual_tls,
 )
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import SetMutualTls
-from waypost._protocol.versions import V2
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import SetMutualTls
+from waypost._base.protocol.versions import V2
 from waypost._server.catalog.access.grants import may_inspect
 from waypost._server.catalog.routing.rules import ENFORCED_MAX
 from waypost._server.catalog.state import Catalog

@@ -8,9 +8,9 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
-from waypost._os.log_limit import LogLimit
-from waypost._protocol.access.claims import NAME, Claims
-from waypost._protocol.access.trust_rules import TrustRule
+from waypost._base.os.log_limit import LogLimit
+from waypost._base.protocol.access.claims import NAME, Claims
+from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost._server.tenants import describe
 from waypost.errors import Unauthenticated, shortened
 

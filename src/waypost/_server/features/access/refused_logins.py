@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost._server.registry.auth.token_expiry import has_passed

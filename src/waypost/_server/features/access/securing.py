@@ -12,7 +12,7 @@ import asyncio
 import logging
 from typing import Final
 
-from waypost._protocol.native.commands import SetAccess
+from waypost._base.protocol.native.commands import SetAccess
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import Invalid, Unavailable
 

@@ -8,17 +8,17 @@ from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._protocol.access import mutual_tls
-from waypost._protocol.access.certificates import (
+from waypost._base.protocol.access import mutual_tls
+from waypost._base.protocol.access.certificates import (
     registry_certificate,
     requested_key,
     service_certificate,
 )
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.holder_certificates import holder_key, holder_name_and_stamp
-from waypost._protocol.access.identities import Grants, Identity, may_register
-from waypost._protocol.access.mutual_tls import Signed, SignRequest
-from waypost._protocol.versions import V2
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.access.holder_certificates import holder_key, holder_name_and_stamp
+from waypost._base.protocol.access.identities import Grants, Identity, may_register
+from waypost._base.protocol.access.mutual_tls import Signed, SignRequest
+from waypost._base.protocol.versions import V2
 from waypost._server.catalog.access.permissions import denied
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal
 from waypost._server.registry.node import Node

@@ -36,16 +36,16 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
-from waypost._protocol.access.claims import select_claims
-from waypost._protocol.access.credentials import validate_jwt_size
-from waypost._protocol.access.trust_rules import (
+from waypost._base.protocol.access.claims import select_claims
+from waypost._base.protocol.access.credentials import validate_jwt_size
+from waypost._base.protocol.access.trust_rules import (
     Match,
     TrustRule,
     claimed_issuer,
     match_claims,
     oldest_first,
 )
-from waypost._protocol.problems import NodeProblem, Severity
+from waypost._base.protocol.problems import NodeProblem, Severity
 from waypost._server.features.access.issuer_keys import (
     STUCK_S,
     Issuer,

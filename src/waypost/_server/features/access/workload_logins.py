@@ -22,13 +22,13 @@ import secrets
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from waypost._protocol.access.claims import Claims
-from waypost._protocol.access.credentials import RENEWAL_GRACE_MS, SECRET_BYTES
-from waypost._protocol.access.identities import Credential, sha256_of, token_of
-from waypost._protocol.access.trust_rules import TrustRule, grants_for, rule_name_of
-from waypost._protocol.native.commands import EndLogin, LogIn
-from waypost._protocol.native.wire import LoginToken, encode
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.access.claims import Claims
+from waypost._base.protocol.access.credentials import RENEWAL_GRACE_MS, SECRET_BYTES
+from waypost._base.protocol.access.identities import Credential, sha256_of, token_of
+from waypost._base.protocol.access.trust_rules import TrustRule, grants_for, rule_name_of
+from waypost._base.protocol.native.commands import EndLogin, LogIn
+from waypost._base.protocol.native.wire import LoginToken, encode
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.catalog.access.workloads import (
     identity_shortage,
     login_shortage,

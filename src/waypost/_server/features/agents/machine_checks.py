@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.field_limits import validate_fields
+from waypost._base.protocol.health_checks import (
     CheckState,
     NodeName,
     abbreviated,
@@ -17,9 +17,9 @@ from waypost._protocol.health_checks import (
     check_hash,
     cut_output,
 )
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import Command, ReportCheck, encode_part
-from waypost._protocol.native.provider_wire import Outcomes
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.commands import Command, ReportCheck, encode_part
+from waypost._base.protocol.native.provider_wire import Outcomes
 from waypost._server.features.agents.machines import Machines
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

@@ -32,8 +32,8 @@ from typing import Final
 
 from msgspec import structs
 
-from waypost._protocol.check_validation import validate_node_name
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.check_validation import validate_node_name
+from waypost._base.protocol.health_checks import (
     ALIVE,
     SESSION_TTL_MS,
     Check,
@@ -43,8 +43,8 @@ from waypost._protocol.health_checks import (
     agent_session,
     is_live_agent,
 )
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.commands import Command, PutCheck, PutNode, RemoveMachine
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.commands import Command, PutCheck, PutNode, RemoveMachine
 from waypost._server.registry.auth.principals import is_allowed, require_request
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap

@@ -18,11 +18,11 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.check_validation import validate_node
-from waypost._protocol.health_checks import ALIVE, NodeEntry, NodeName, is_live_agent
-from waypost._protocol.native import agent_wire, wire
-from waypost._protocol.native.change_counters import COUNTERS, GENERATION_BYTES, counter_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.check_validation import validate_node
+from waypost._base.protocol.health_checks import ALIVE, NodeEntry, NodeName, is_live_agent
+from waypost._base.protocol.native import agent_wire, wire
+from waypost._base.protocol.native.change_counters import COUNTERS, GENERATION_BYTES, counter_of
+from waypost._base.protocol.native.commands import (
     AddCredential,
     Apply,
     DropTrustRule,

@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.health_checks import agent_session, is_live_agent
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.health_checks import agent_session, is_live_agent
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import (

@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import CheckState, CheckStatus, alias_target, worst
+from waypost._base.protocol.health_checks import CheckState, CheckStatus, alias_target, worst
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance

@@ -27,10 +27,9 @@ from urllib.parse import urlsplit
 
 from msgspec import structs
 
-from waypost._net.host_port import join_host_port
-from waypost._net.ip import is_loopback, read_address
-from waypost._probes.probe import endpoint_of
-from waypost._protocol.health_checks import (
+from waypost._base.net.host_port import join_host_port
+from waypost._base.net.ip import is_loopback, read_address
+from waypost._base.protocol.health_checks import (
     DIALLED_KINDS,
     Check,
     CheckKey,
@@ -38,6 +37,7 @@ from waypost._protocol.health_checks import (
     agent_of,
     agent_session,
 )
+from waypost._client.probes.probe import endpoint_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node
 from waypost._server.transport.allowed_addresses import ANYWHERE

@@ -14,14 +14,14 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.health_checks import (
     CheckState,
     agent_session,
     is_agent_session,
     is_live_agent,
 )
-from waypost._protocol.native.commands import ReapCheck, RemoveMachine
+from waypost._base.protocol.native.commands import ReapCheck, RemoveMachine
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.features.checks.results import RETRY_S, Results
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node

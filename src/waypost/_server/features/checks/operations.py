@@ -10,14 +10,14 @@ from typing import Literal
 
 from msgspec import structs
 
-from waypost._protocol.check_validation import (
+from waypost._base.protocol.check_validation import (
     validate_check,
     validate_check_id,
     validate_instance_or_node,
     validate_node,
     validate_node_name,
 )
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.health_checks import (
     ALIVE,
     DIALLED_KINDS,
     Check,
@@ -26,7 +26,7 @@ from waypost._protocol.health_checks import (
     NodeName,
     cut_output,
 )
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     CheckCommand,
     DropCheck,
     DropNode,

@@ -14,8 +14,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import BY_AGENT, NodeName
+from waypost._base.protocol.health_checks import BY_AGENT, NodeName
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.features.checks.alias_checks import result_of_alias
 from waypost._server.features.checks.assignment import Members, is_served_by_its_agent
 from waypost._server.features.checks.prober import Prober, member_after

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._probes.probe import Probes
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import Check, CheckKey, CheckState, NodeName
+from waypost._base.protocol.health_checks import Check, CheckKey, CheckState, NodeName
+from waypost._client.probes.probe import Probes
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.features.checks.assignment import (
     Members,

@@ -24,10 +24,10 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from waypost._net.host_port import join_host_port
-from waypost._net.os_errors import failure_reason
-from waypost._probes.dialing import NotDialled
-from waypost._protocol.native.provider_wire import Verified
+from waypost._base.net.host_port import join_host_port
+from waypost._base.net.os_errors import failure_reason
+from waypost._base.protocol.native.provider_wire import Verified
+from waypost._client.probes.dialing import NotDialled
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT

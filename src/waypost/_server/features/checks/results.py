@@ -22,9 +22,9 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import DIALLED_KINDS, Check, CheckState
-from waypost._protocol.native.commands import Command, Outcome, ReportCheck, encode_part
+from waypost._base.protocol.health_checks import DIALLED_KINDS, Check, CheckState
+from waypost._base.protocol.native.commands import Command, Outcome, ReportCheck, encode_part
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.instances.checks import confirmed_by
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.features.checks.schedule import (

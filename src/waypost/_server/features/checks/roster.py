@@ -8,7 +8,7 @@ import asyncio
 
 import msgspec
 
-from waypost._protocol.health_checks import CheckKey, CheckState, NodeName
+from waypost._base.protocol.health_checks import CheckKey, CheckState, NodeName
 from waypost._server.catalog.tables.checks import CheckTable, States
 from waypost._server.features.checks.assignment import seed_of
 from waypost.model import InstanceKey, ServiceName

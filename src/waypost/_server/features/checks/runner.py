@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._probes.probe import Probes
-from waypost._protocol.health_checks import CheckKey, CheckState
+from waypost._base.protocol.health_checks import CheckKey, CheckState
+from waypost._client.probes.probe import Probes
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.alias_checks import AliasChecks
 from waypost._server.features.checks.assignment import Members, member_for

@@ -16,7 +16,7 @@ These functions are pure. The caller passes in times and random numbers.
 import re
 from typing import Final
 
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.health_checks import (
     DIALLED_KINDS,
     SEVERITIES,
     Check,

@@ -17,8 +17,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from waypost._protocol.health_checks import is_agent_session
-from waypost._protocol.native.commands import Sweep
+from waypost._base.protocol.health_checks import is_agent_session
+from waypost._base.protocol.native.commands import Sweep
 from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.features.checks.reachability import Reachability

@@ -27,12 +27,18 @@ from math import inf
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from waypost._net.host_port import join_host_port
-from waypost._net.ip import is_loopback, read_address
-from waypost._probes.probe import endpoint_of, is_refusal
-from waypost._protocol.health_checks import BY_AGENT, DIALLED_KINDS, HOLD_PREFIX, Check, CheckState
-from waypost._protocol.native.commands import Command, DropCheck, PutCheck, ReportCheck
-from waypost._protocol.problems import NodeProblem
+from waypost._base.net.host_port import join_host_port
+from waypost._base.net.ip import is_loopback, read_address
+from waypost._base.protocol.health_checks import (
+    BY_AGENT,
+    DIALLED_KINDS,
+    HOLD_PREFIX,
+    Check,
+    CheckState,
+)
+from waypost._base.protocol.native.commands import Command, DropCheck, PutCheck, ReportCheck
+from waypost._base.protocol.problems import NodeProblem
+from waypost._client.probes.probe import endpoint_of, is_refusal
 from waypost._server.catalog.instances.checks import CHECKS_MAX
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied, Catalog

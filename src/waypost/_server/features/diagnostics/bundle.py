@@ -16,7 +16,7 @@ lazy import platform
 
 import msgspec
 
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively

@@ -10,10 +10,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.access.identities import Grants, Identity
-from waypost._protocol.native import wire
-from waypost._protocol.native.applications import environment_of
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.access.identities import Grants, Identity
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.applications import environment_of
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.catalog.access.grants import may_inspect, may_request, may_view
 from waypost._server.features.diagnostics.placements import namespaces_of
 from waypost._server.features.diagnostics.visibility import is_in_namespace

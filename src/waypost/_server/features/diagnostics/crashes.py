@@ -18,8 +18,8 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from waypost._protocol.native.applications import Confirmation, instance_id_of
-from waypost._protocol.native.standing import FailedStart
+from waypost._base.protocol.native.applications import Confirmation, instance_id_of
+from waypost._base.protocol.native.standing import FailedStart
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Applied, Catalog

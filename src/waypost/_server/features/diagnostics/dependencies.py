@@ -14,9 +14,9 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from waypost._protocol.access.mutual_tls import Protection
-from waypost._protocol.native import wire
-from waypost._protocol.native.diagnostics import ServiceHealth, TrafficFigures
+from waypost._base.protocol.access.mutual_tls import Protection
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.diagnostics import ServiceHealth, TrafficFigures
 from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.service_list import ServiceList
 from waypost._server.features.diagnostics.visibility import (

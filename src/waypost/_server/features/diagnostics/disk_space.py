@@ -8,8 +8,8 @@ import shutil
 from collections.abc import Iterator
 from typing import Final
 
+from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.storage.wal import SEGMENT_BYTES
-from waypost._protocol.problems import NodeProblem
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 

@@ -3,10 +3,10 @@
 from collections.abc import AsyncGenerator
 from typing import Final
 
-from waypost._protocol.health_checks import SEVERITIES
-from waypost._protocol.json_views import reason_of
-from waypost._protocol.native.diagnostics import Failure, ServiceHealth
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT
+from waypost._base.protocol.health_checks import SEVERITIES
+from waypost._base.protocol.json_views import reason_of
+from waypost._base.protocol.native.diagnostics import Failure, ServiceHealth
+from waypost._base.protocol.reports.statuses import CANCELED, CONNECT, RESET, TIMEOUT
 from waypost._server.catalog.state import Crash
 from waypost._server.features.traffic.instance_faults import InstanceFault
 from waypost._server.registry.reads.catalog_reader import CatalogReader

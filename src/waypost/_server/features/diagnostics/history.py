@@ -21,8 +21,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.json_views import instance_view
-from waypost._protocol.native.diagnostics import (
+from waypost._base.protocol.json_views import instance_view
+from waypost._base.protocol.native.diagnostics import (
     LIMIT_MAX,
     Difference,
     InstanceEvent,
@@ -32,8 +32,8 @@ from waypost._protocol.native.diagnostics import (
     PastService,
     PastSplit,
 )
-from waypost._protocol.native.wire import Inspect
-from waypost._protocol.routing.rules import RoutingRule, event_of, rollout_text, split_of
+from waypost._base.protocol.native.wire import Inspect
+from waypost._base.protocol.routing.rules import RoutingRule, event_of, rollout_text, split_of
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, key_of, pack, unpack
 from waypost._server.catalog.state import Catalog

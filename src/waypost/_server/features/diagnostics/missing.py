@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.native.diagnostics import MissingCause
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.native.diagnostics import MissingCause
 from waypost._server.catalog.configuration.applications import is_paused
 from waypost._server.catalog.instances.crashes import CRASH_MS
 from waypost._server.catalog.state import Crash

@@ -12,9 +12,9 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from waypost._balance._averages import median
-from waypost._os.open_files import files_max
-from waypost._protocol.problems import NodeProblem
+from waypost._base.os.open_files import files_max
+from waypost._base.protocol.problems import NodeProblem
+from waypost._client.balance._averages import median
 from waypost._server.features.agents.survey import AgentSurvey
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.placements import HasLostPaths, PlacementStates

@@ -9,10 +9,10 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
-from waypost._protocol.access.credentials import WARN_OF_END_MS
-from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.diagnostics import ServiceHealth
-from waypost._protocol.problems import KINDS
+from waypost._base.protocol.access.credentials import WARN_OF_END_MS
+from waypost._base.protocol.exact_version import exact_version
+from waypost._base.protocol.native.diagnostics import ServiceHealth
+from waypost._base.protocol.problems import KINDS
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
 from waypost._server.registry.metrics import Metric, metric

@@ -11,9 +11,9 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._balance._averages import median
-from waypost._protocol.native.diagnostics import BackupSchedule, MemberHealth
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.native.diagnostics import BackupSchedule, MemberHealth
+from waypost._base.protocol.problems import NodeProblem
+from waypost._client.balance._averages import median
 from waypost._server.features.diagnostics.cluster_problems import Reader, merged, with_silent
 from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.registry.consensus_trace import ConsensusEvent

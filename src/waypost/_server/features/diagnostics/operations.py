@@ -6,10 +6,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._client.settings.variables import NO_NAMESPACE
-from waypost._protocol.access.mutual_tls import Protection
-from waypost._protocol.native import wire
-from waypost._protocol.native.diagnostics import (
+from waypost._base.protocol.access.mutual_tls import Protection
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.diagnostics import (
     FailingRoute,
     MemberHealth,
     Overview,
@@ -22,9 +21,10 @@ from waypost._protocol.native.diagnostics import (
     ServiceTraffic,
     TrafficList,
 )
-from waypost._protocol.native.placements import ApplicationList
-from waypost._protocol.native.programs import ProgramList
-from waypost._protocol.routing.rules import Split, split_of
+from waypost._base.protocol.native.placements import ApplicationList
+from waypost._base.protocol.native.programs import ProgramList
+from waypost._base.protocol.routing.rules import Split, split_of
+from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._server.catalog.access.grants import may_request, viewed_namespace
 from waypost._server.features.agents.survey import AgentHealth, agents_of
 from waypost._server.features.diagnostics import history as past

@@ -19,8 +19,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._client.settings.variables import NO_NAMESPACE
-from waypost._protocol.native.applications import (
+from waypost._base.protocol.native.applications import (
     ApplicationRecord,
     Placement,
     RecordedProgram,
@@ -28,8 +27,8 @@ from waypost._protocol.native.applications import (
     machine_of_instance,
     short_name,
 )
-from waypost._protocol.native.declarations import EntryKind
-from waypost._protocol.native.placements import (
+from waypost._base.protocol.native.declarations import EntryKind
+from waypost._base.protocol.native.placements import (
     ApplicationHealth,
     ApplicationList,
     PlacementHealth,
@@ -38,7 +37,8 @@ from waypost._protocol.native.placements import (
     ReplicaState,
     kept_releases,
 )
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.problems import NodeProblem
+from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._server.catalog.configuration.applications import Replica, is_deploying, replicas_of
 from waypost._server.catalog.configuration.runs import split_runs
 from waypost._server.catalog.state import Catalog, StoredApplication

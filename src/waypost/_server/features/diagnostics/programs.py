@@ -13,13 +13,13 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.programs import (
+from waypost._base.protocol.native.programs import (
     KILLED_AT_STOP,
     ProgramHealth,
     ProgramRun,
     ProgramState,
 )
-from waypost._protocol.problems import NodeProblem, Severity
+from waypost._base.protocol.problems import NodeProblem, Severity
 from waypost._server.catalog.configuration.applications import is_paused
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.state import Applied

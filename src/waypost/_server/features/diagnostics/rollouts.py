@@ -8,9 +8,9 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, get_args
 
-from waypost._protocol.problems import NodeProblem
-from waypost._protocol.routing.rollouts import RolloutStatus, VersionShare
-from waypost._protocol.routing.rules import RolloutState, RoutingRule
+from waypost._base.protocol.problems import NodeProblem
+from waypost._base.protocol.routing.rollouts import RolloutStatus, VersionShare
+from waypost._base.protocol.routing.rules import RolloutState, RoutingRule
 from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.explanations import versions_of

@@ -9,9 +9,14 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.access.key_names import short_key
-from waypost._protocol.native.commands import ReadKey
-from waypost._protocol.native.search import FoundInstance, FoundKey, FoundService, SearchResults
+from waypost._base.protocol.access.key_names import short_key
+from waypost._base.protocol.native.commands import ReadKey
+from waypost._base.protocol.native.search import (
+    FoundInstance,
+    FoundKey,
+    FoundService,
+    SearchResults,
+)
 from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog

@@ -7,8 +7,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.native.diagnostics import Failure, ServiceHealth
-from waypost._protocol.reports.traffic import Level
+from waypost._base.protocol.native.diagnostics import Failure, ServiceHealth
+from waypost._base.protocol.reports.traffic import Level
 from waypost._server.catalog.rows import unpack
 from waypost._server.features.diagnostics.explanations import (
     FAILING,

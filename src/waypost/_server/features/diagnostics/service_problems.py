@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.diagnostics import ServiceHealth
-from waypost._protocol.problems import NodeProblem, Severity
-from waypost._protocol.reports.statuses import CONNECT, NO_INSTANCE
+from waypost._base.protocol.native.diagnostics import ServiceHealth
+from waypost._base.protocol.problems import NodeProblem, Severity
+from waypost._base.protocol.reports.statuses import CONNECT, NO_INSTANCE
 from waypost._server.features.diagnostics.explanations import explain_dependencies
 from waypost._server.features.diagnostics.states import Judgment, Reason, ServiceStates
 from waypost._server.features.traffic.reports import Traffic

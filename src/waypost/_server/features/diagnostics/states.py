@@ -22,9 +22,9 @@ from typing import Final, Literal, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.health_checks import MAINTENANCES
-from waypost._protocol.json_views import reason_of
-from waypost._protocol.native.diagnostics import Cause, ServiceHealth, ServiceState
+from waypost._base.protocol.health_checks import MAINTENANCES
+from waypost._base.protocol.json_views import reason_of
+from waypost._base.protocol.native.diagnostics import Cause, ServiceHealth, ServiceState
 from waypost._server.catalog.configuration.applications import is_paused
 from waypost._server.catalog.eviction import Census
 from waypost._server.catalog.rows import unpack

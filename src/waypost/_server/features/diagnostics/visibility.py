@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from waypost._client.settings.variables import NO_NAMESPACE
-from waypost._protocol.native.diagnostics import (
+from waypost._base.protocol.native.diagnostics import (
     PastCallSettings,
     PastChange,
     PastChanges,
     PastSplit,
 )
+from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._server.catalog.access.grants import may_inspect
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

@@ -23,7 +23,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final, NamedTuple
 
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.reports.traffic import (
     FAILING_SHARE,
     REPORT_S,
     SAMPLE_MIN,

@@ -21,9 +21,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.native.diagnostics import FailingRoute
-from waypost._protocol.reports.statuses import CONNECT, UNKNOWN
-from waypost._protocol.reports.traffic import FAILURES_MIN, InstanceCounts
+from waypost._base.protocol.native.diagnostics import FailingRoute
+from waypost._base.protocol.reports.statuses import CONNECT, UNKNOWN
+from waypost._base.protocol.reports.traffic import FAILURES_MIN, InstanceCounts
 from waypost._server.features.traffic.slots import Reporter, TrafficClock
 from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.runtime.chunking import Steps

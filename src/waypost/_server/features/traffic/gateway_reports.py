@@ -13,12 +13,12 @@ from typing import Final
 
 import msgspec
 
-from waypost._net.host_port import parse_host_port
-from waypost._net.ip import read_address
-from waypost._protocol.reports.attempts import Attempt, AttemptReport, ReportReceipt
-from waypost._protocol.reports.statuses import CANCELED, FAILURES, STATUSES, status_of_http
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import PATIENCE_S
+from waypost._base.net.host_port import parse_host_port
+from waypost._base.net.ip import read_address
+from waypost._base.protocol.reports.attempts import Attempt, AttemptReport, ReportReceipt
+from waypost._base.protocol.reports.statuses import CANCELED, FAILURES, STATUSES, status_of_http
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import PATIENCE_S
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Catalog

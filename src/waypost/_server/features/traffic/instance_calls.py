@@ -14,9 +14,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.native.diagnostics import RecentCalls, VersionCalls
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, RESET
-from waypost._protocol.reports.traffic import OVERDUE_S, REPORT_S, Counts, InstanceCounts, bucket_of
+from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
+from waypost._base.protocol.reports.statuses import CANCELED, CONNECT, RESET
+from waypost._base.protocol.reports.traffic import (
+    OVERDUE_S,
+    REPORT_S,
+    Counts,
+    InstanceCounts,
+    bucket_of,
+)
 from waypost._server.features.traffic.instance_faults import (
     RETAINED_S,
     SLOW_BUCKET,

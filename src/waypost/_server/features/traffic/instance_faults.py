@@ -14,8 +14,8 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, TIMEOUT, UNKNOWN
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.reports.statuses import CANCELED, CONNECT, FAILURES, TIMEOUT, UNKNOWN
+from waypost._base.protocol.reports.traffic import (
     BUCKETS,
     FAILURES_MIN,
     REPORT_S,

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.native.diagnostics import LastCall, Witness
-from waypost._protocol.reports.traffic import InstanceCounts, TrafficSource
+from waypost._base.protocol.native.diagnostics import LastCall, Witness
+from waypost._base.protocol.reports.traffic import InstanceCounts, TrafficSource
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.slots import SLOT_S, WINDOW_SLOTS, TrafficClock
 from waypost._server.runtime.chunking import Steps

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._balance.load_weights import REPORT_S, LoadWeights
-from waypost._protocol.native import wire
-from waypost._protocol.routing.weights import effective_weight
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.routing.weights import effective_weight
+from waypost._client.balance.load_weights import REPORT_S, LoadWeights
 from waypost._server.catalog.state import Catalog
 from waypost._server.indexes import discard_from
 from waypost._server.registry.peers import Channel, PeerChannels

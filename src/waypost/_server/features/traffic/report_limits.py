@@ -7,9 +7,9 @@ A *report cost* estimates a report's CPU time, in units of the time for one empt
 
 from typing import Final
 
-from waypost._protocol.reports.routes import ROUTE_CHARS_MAX, ROUTES_PER_REPORT_MAX, is_route
-from waypost._protocol.reports.statuses import FAILURES, STATUSES
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.reports.routes import ROUTE_CHARS_MAX, ROUTES_PER_REPORT_MAX, is_route
+from waypost._base.protocol.reports.statuses import FAILURES, STATUSES
+from waypost._base.protocol.reports.traffic import (
     BUCKETS,
     ROWS_PER_REPORT_MAX,
     CallCounts,

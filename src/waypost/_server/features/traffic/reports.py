@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.native import wire
-from waypost._protocol.native.diagnostics import FailingRoute, RecentCalls
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.diagnostics import FailingRoute, RecentCalls
+from waypost._base.protocol.reports.traffic import (
     REPORT_S,
     CallCounts,
     Counts,

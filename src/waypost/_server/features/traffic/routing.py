@@ -5,8 +5,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.native.commands import SetRouting
-from waypost._protocol.routing.rules import RoutingRule, SplitList, split_of, validate_rule
+from waypost._base.protocol.native.commands import SetRouting
+from waypost._base.protocol.routing.rules import RoutingRule, SplitList, split_of, validate_rule
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively

@@ -15,8 +15,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import isnan, nan
 from typing import Final, NamedTuple
 
-from waypost._protocol.native.diagnostics import TrafficSeries
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
+from waypost._base.protocol.native.diagnostics import TrafficSeries
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.sums import (
     Sums,
     excess,

@@ -21,9 +21,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.native.diagnostics import TrafficSummary
-from waypost._protocol.reports.statuses import NO_INSTANCE
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
+from waypost._base.protocol.native.diagnostics import TrafficSummary
+from waypost._base.protocol.reports.statuses import NO_INSTANCE
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.slots import (
     SLOT_S,
     SLOTS,

@@ -16,9 +16,15 @@ from itertools import accumulate
 from operator import add
 from typing import Final, get_args
 
-from waypost._protocol.native.diagnostics import TrafficFigures
-from waypost._protocol.reports.statuses import CANCELED, CONNECT, FAILURES, NO_INSTANCE, UNKNOWN
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.native.diagnostics import TrafficFigures
+from waypost._base.protocol.reports.statuses import (
+    CANCELED,
+    CONNECT,
+    FAILURES,
+    NO_INSTANCE,
+    UNKNOWN,
+)
+from waypost._base.protocol.reports.traffic import (
     BUCKETS,
     OVERDUE_S,
     Counts,

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.diagnostics import (
+from waypost._base.protocol.native.diagnostics import (
     ConsumerTraffic,
     InstanceTraffic,
     LastCall,
@@ -18,7 +18,7 @@ from waypost._protocol.native.diagnostics import (
     TrafficSummary,
     VersionTraffic,
 )
-from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
+from waypost._base.protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.slots import SLOT_S, SLOTS, WINDOW_SLOTS, Series, Window
 from waypost._server.features.traffic.store import NO_VERSION

@@ -21,8 +21,8 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from waypost._decoding import UNDECODABLE
-from waypost._os.files import create_directory, sync_file
+from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.files import create_directory, sync_file
 from waypost._server.tenants import tenant_of
 from waypost.model import Revision
 

@@ -27,9 +27,9 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.json_views import AUDIT_GAPS
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.json_views import AUDIT_GAPS
+from waypost._base.protocol.native.commands import (
     Apply,
     Command,
     DropKey,
@@ -43,15 +43,15 @@ from waypost._protocol.native.commands import (
     SetRouting,
     Transact,
 )
-from waypost._protocol.native.declarations import (
+from waypost._base.protocol.native.declarations import (
     DeclaredService,
     DeclaredWorker,
     Entry,
     EntryChange,
     key_text,
 )
-from waypost._protocol.problems import NodeProblem
-from waypost._protocol.routing.rules import RoutingRule, event_of, witnesses_of
+from waypost._base.protocol.problems import NodeProblem
+from waypost._base.protocol.routing.rules import RoutingRule, event_of, witnesses_of
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.transactions import decode_transacted
 from waypost._server.registry.audit.line_files import LineFiles, time_of

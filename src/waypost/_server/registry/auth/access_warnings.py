@@ -8,10 +8,10 @@ import logging
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from waypost._protocol.access.credentials import WARN_OF_END_MS
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.durations import format_time_left
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.access.credentials import WARN_OF_END_MS
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.durations import format_time_left
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.auth.seen_clients import SeenClients, first_lines
 from waypost._server.registry.auth.token_expiry import left_ms, tokens_left_ms

@@ -16,10 +16,10 @@ from functools import lru_cache
 from typing import Final, cast
 from weakref import WeakValueDictionary
 
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.identities import sha256_of
-from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.access.identities import sha256_of
+from waypost._base.protocol.access.trust_rules import rule_name_of
 from waypost._server.pki.node_keys import fingerprint_of
 from waypost._server.registry.auth.access_warnings import AccessWarnings
 from waypost._server.registry.auth.holdings import Holder, Holdings

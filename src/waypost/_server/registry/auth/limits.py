@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from waypost._protocol.access.identities import Quota
+from waypost._base.protocol.access.identities import Quota
 from waypost._server.registry.auth.unread import UnreadResponses
 from waypost._server.registry.writes.admission import BYTES_WAITING_MAX, COMMANDS_WAITING_MAX
 from waypost._server.tenants import SharedLimit, describe, fair_room, tenant_of

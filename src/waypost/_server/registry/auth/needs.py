@@ -11,8 +11,8 @@ from collections.abc import Collection, Generator
 from contextlib import contextmanager
 from typing import Final
 
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import (
     CheckKey,
     Command,
     DropKey,

@@ -16,8 +16,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.access.credentials import ANYONE, LOCAL
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.credentials import ANYONE, LOCAL
+from waypost._base.protocol.access.identities import (
     IMPLIED,
     OPERATOR,
     Grants,
@@ -25,8 +25,8 @@ from waypost._protocol.access.identities import (
     covers_namespace,
     sha256_of,
 )
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
     Command,

@@ -14,10 +14,10 @@ from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
-from waypost._net.ip import is_loopback
-from waypost._protocol.access.credentials import ANYONE, DNS, LOCAL
-from waypost._protocol.access.identities import IMPLIED, Grants
-from waypost._protocol.versions import V2
+from waypost._base.net.ip import is_loopback
+from waypost._base.protocol.access.credentials import ANYONE, DNS, LOCAL
+from waypost._base.protocol.access.identities import IMPLIED, Grants
+from waypost._base.protocol.versions import V2
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.needs import RESOLVE, Needs
 from waypost._server.registry.auth.principals import LastRequest, Principal, identity_name

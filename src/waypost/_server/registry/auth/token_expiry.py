@@ -1,8 +1,8 @@
 """Convert the deadlines of tokens, which are in cluster time, to the time that is left."""
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import Identity
-from waypost._protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import Identity
+from waypost._base.protocol.access.trust_rules import rule_name_of
 from waypost._server.registry.node import Node
 
 

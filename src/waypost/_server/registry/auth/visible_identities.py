@@ -8,8 +8,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import ANY_NAMESPACE, OPERATOR, Grants, Identity
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import ANY_NAMESPACE, OPERATOR, Grants, Identity
 from waypost._server.catalog.access.grants import may_see, may_see_namespace
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost.model import namespace_of

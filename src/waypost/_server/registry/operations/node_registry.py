@@ -3,14 +3,14 @@
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState
+from waypost._base.protocol.native.commands import Command, Deregister, Detach, SetHealth
+from waypost._base.protocol.native.provider_wire import Drained, Outcomes
+from waypost._base.protocol.native.wire import Consistency, Holding, NodeStatus
 from waypost._consensus.core.contract import KIND_BATCH, NO_BALLOT, SnapshotMeta
 from waypost._consensus.storage.snapshots import backup
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native import wire
-from waypost._protocol.native.admin_wire import ClusterRequest, ClusterState
-from waypost._protocol.native.commands import Command, Deregister, Detach, SetHealth
-from waypost._protocol.native.provider_wire import Drained, Outcomes
-from waypost._protocol.native.wire import Consistency, Holding, NodeStatus
 from waypost._server.catalog.access.grants import may_inspect, may_request
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits

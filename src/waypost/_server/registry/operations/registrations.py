@@ -16,10 +16,10 @@ with a different address. ``prepare_takeover`` adjusts such a registration, also
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.generated_ids import is_generated
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Attach, Command, Register, RegisterChecked
+from waypost._base.protocol.field_limits import validate_fields
+from waypost._base.protocol.generated_ids import is_generated
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Attach, Command, Register, RegisterChecked
 from waypost._server.catalog.instances.registrations import REQUESTED_MAX, superseded
 from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.rows import has_address_of, unpack

@@ -4,11 +4,11 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from waypost._protocol.access.credentials import WITHOUT_TOKEN
-from waypost._protocol.access.identities import ANY_NAMESPACE, IMPLIED, Grants, grants_text
-from waypost._protocol.exact_version import exact_version
-from waypost._protocol.native.wire import NodeStatus, SiteStatus
-from waypost._protocol.versions import Build
+from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
+from waypost._base.protocol.access.identities import ANY_NAMESPACE, IMPLIED, Grants, grants_text
+from waypost._base.protocol.exact_version import exact_version
+from waypost._base.protocol.native.wire import NodeStatus, SiteStatus
+from waypost._base.protocol.versions import Build
 from waypost._server.catalog.access.grants import may_see
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities

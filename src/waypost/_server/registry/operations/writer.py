@@ -14,9 +14,9 @@ from contextvars import Context
 from secrets import token_hex
 from typing import Final
 
-from waypost._protocol.field_limits import validate_fields
-from waypost._protocol.instance_address import refuse_mtls_key
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.field_limits import validate_fields
+from waypost._base.protocol.instance_address import refuse_mtls_key
+from waypost._base.protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
     Attach,
@@ -35,7 +35,7 @@ from waypost._protocol.native.commands import (
     decode_part,
     encode_part,
 )
-from waypost._protocol.native.provider_wire import Outcomes
+from waypost._base.protocol.native.provider_wire import Outcomes
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import PROTOCOL, Principal
 from waypost._server.registry.node import Node

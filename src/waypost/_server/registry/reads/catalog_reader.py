@@ -8,9 +8,9 @@ and to ``FilteredCatalog``.
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Protocol
 
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.catalog.tables.keys import Pair

@@ -1,15 +1,16 @@
 """Decide which instances of a service get calls, in small steps, because a service can be large.
 
-``_protocol.routing.offers`` makes the decision, from the service's routing rule and its instances.
+``_base.protocol.routing.offers`` makes the decision, from the service's routing rule and its
+instances.
 """
 
 import math
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from waypost._protocol.routing.offers import Candidate, Offers, candidate_of
-from waypost._protocol.routing.queries import has_health, matching
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.offers import Candidate, Offers, candidate_of
+from waypost._base.protocol.routing.queries import has_health, matching
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.runtime.chunking import (
     Steps,

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from waypost._net.host_port import split_host_port
+from waypost._base.net.host_port import split_host_port
 from waypost.model import Instance, Record
 
 OWN_SERVICE: Final = "consul"

@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.native.wire import ServiceSummary, encode
-from waypost._protocol.routing.queries import select
+from waypost._base.protocol.native.wire import ServiceSummary, encode
+from waypost._base.protocol.routing.queries import select
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.offers import select_in_slices

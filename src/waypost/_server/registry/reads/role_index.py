@@ -17,9 +17,9 @@ some later batch of the stream names the service, and either contains the instan
 
 from typing import Final
 
-from waypost._protocol.routing.offers import Candidate
-from waypost._protocol.routing.roles import Roles
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.offers import Candidate
+from waypost._base.protocol.routing.roles import Roles
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog

@@ -28,9 +28,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
+from waypost._base.protocol.native.commands import Command, Expire, Suspect
+from waypost._base.protocol.native.wire import PINGS_PER_LEASE
 from waypost._consensus.core.contract import FOREVER
-from waypost._protocol.native.commands import Command, Expire, Suspect
-from waypost._protocol.native.wire import PINGS_PER_LEASE
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
 from waypost._server.registry.sessions.port_evidence import PortEvidence, PortState
 from waypost.model import Attachment, Record, SessionId

@@ -9,10 +9,9 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from waypost._consensus.core.contract import FOREVER
-from waypost._protocol.access.credentials import RENEWAL_GRACE_MS
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.credentials import RENEWAL_GRACE_MS
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.native.commands import (
     Command,
     Expire,
     ExpireCredentials,
@@ -21,6 +20,7 @@ from waypost._protocol.native.commands import (
     Suspect,
     Sweep,
 )
+from waypost._consensus.core.contract import FOREVER
 from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.catalog.instances.sessions import report_of_silence
 from waypost._server.catalog.state import Applied

@@ -14,7 +14,7 @@ import heapq
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from waypost._protocol.native.commands import Command, Expire
+from waypost._base.protocol.native.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import BuildReport
 

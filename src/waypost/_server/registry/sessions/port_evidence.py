@@ -13,7 +13,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._net.ip import is_loopback
+from waypost._base.net.ip import is_loopback
 
 RETURN_NS: Final = 10_000_000_000
 """The time in which a provider returns after a firewall opens. It exceeds the clients' backoff."""

@@ -17,8 +17,8 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import batched
 from typing import Final, NamedTuple
 
-from waypost._protocol.access.trust_rules import rule_name_of
-from waypost._protocol.native.commands import Sweep
+from waypost._base.protocol.access.trust_rules import rule_name_of
+from waypost._base.protocol.native.commands import Sweep
 from waypost._server.catalog.eviction import Case, Census, decide
 from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import unpack

@@ -6,10 +6,10 @@ from itertools import chain
 from typing import Final
 from zlib import crc32
 
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.problems import NodeProblem
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.health_checks import CheckState, NodeName
+from waypost._base.protocol.problems import NodeProblem
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.registry.metrics import Metric, metric

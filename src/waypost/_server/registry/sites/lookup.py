@@ -17,17 +17,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._protocol.routing.offers import HEAVIEST, Offers
-from waypost._protocol.routing.preference import (
+from waypost._base.protocol.routing.offers import HEAVIEST, Offers
+from waypost._base.protocol.routing.preference import (
     EXCLUDED,
     REJECTED,
     UNLISTED,
     is_intended,
     tier_of,
 )
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.routing.unconfirmed import is_unconfirmed
-from waypost._protocol.routing.weights import effective_weight, with_effective_weight
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
+from waypost._base.protocol.routing.weights import effective_weight, with_effective_weight
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry

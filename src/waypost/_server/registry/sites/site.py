@@ -14,8 +14,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.wire import SiteStatus
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.native.wire import SiteStatus
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.rows import Row, pack
 from waypost._server.catalog.state import Catalog

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from waypost._protocol.native.wire import Resolve, ServiceSummary
+from waypost._base.protocol.native.wire import Resolve, ServiceSummary
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.needs import LIST
 from waypost._server.registry.auth.principals import Principal

@@ -24,25 +24,25 @@ from itertools import chain
 
 from msgspec import structs
 
-from waypost._protocol.access.identities import Identity, key_patterns
-from waypost._protocol.access.key_names import quoted_key
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.health_checks import (
+from waypost._base.protocol.access.identities import Identity, key_patterns
+from waypost._base.protocol.access.key_names import quoted_key
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.health_checks import (
     CheckState,
     NodeEntry,
     NodeName,
     masked_url,
     without_url_secrets,
 )
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import (
     CloseLockSession,
     Deregister,
     DropNode,
     FireEvent,
     ReadKey,
 )
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.access.grants import may_request, may_see_namespace, may_view
 from waypost._server.catalog.access.permissions import denied, denied_lookup, may
 from waypost._server.catalog.rows import Row

@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from waypost._protocol.missing_sites import MissingSites
-from waypost._protocol.native.wire import Resolve, Services, ServiceSummary
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.missing_sites import MissingSites
+from waypost._base.protocol.native.wire import Resolve, Services, ServiceSummary
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.registry.observers import CheckListener
 from waypost._server.registry.reads.catalog_reader import CatalogReader

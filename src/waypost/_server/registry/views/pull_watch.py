@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import share_of
 from waypost._server.registry.auth.needs import Needs

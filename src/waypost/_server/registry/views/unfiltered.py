@@ -7,8 +7,8 @@ import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
-from waypost._protocol.native import wire
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.catalog.rows import Row
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.node import Node

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from waypost._protocol.native.commands import Outcome, Refused
+from waypost._base.protocol.native.commands import Outcome, Refused
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost.errors import (
     ERRORS_BY_CODE,

@@ -18,7 +18,7 @@ import heapq
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.native.commands import Command, Origin, Outcome
+from waypost._base.protocol.native.commands import Command, Origin, Outcome
 from waypost._server.registry.writes.replica import OutcomeReceiver, Proposal
 from waypost._server.runtime.problems import report_to_loop
 from waypost._server.transport import peer_frames

@@ -25,8 +25,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from waypost._protocol.native import commands
-from waypost._protocol.native.commands import ActFor, Command, Origin
+from waypost._base.protocol.native import commands
+from waypost._base.protocol.native.commands import ActFor, Command, Origin
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.catalog.tables.sessions import held_by

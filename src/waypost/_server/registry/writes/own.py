@@ -12,8 +12,8 @@ Any other refusal is a bug, and becomes a problem of the node.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from waypost._protocol.access.identities import OPERATOR
-from waypost._protocol.native.commands import ActFor, Command, Outcome, Refused, encode_part
+from waypost._base.protocol.access.identities import OPERATOR
+from waypost._base.protocol.native.commands import ActFor, Command, Outcome, Refused, encode_part
 from waypost._server.catalog.access.permissions import needs_identity
 from waypost._server.registry.writes.errors import error_of
 from waypost._server.registry.writes.replica import OutcomeReceiver

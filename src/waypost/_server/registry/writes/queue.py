@@ -14,9 +14,9 @@ from being applied twice.
 from collections.abc import Callable
 from typing import Final
 
-from waypost._protocol.native.commands import Command, Origin, decode_part
-from waypost._protocol.versioned import require_version
-from waypost._protocol.versions import NEWEST
+from waypost._base.protocol.native.commands import Command, Origin, decode_part
+from waypost._base.protocol.versioned import require_version
+from waypost._base.protocol.versions import NEWEST
 from waypost._server.catalog.failed_entry import names_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.engine import OrderedLog

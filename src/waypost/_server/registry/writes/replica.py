@@ -15,7 +15,7 @@ from itertools import accumulate, islice
 from operator import itemgetter
 from typing import Final, Protocol
 
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.native.commands import (
     ActFor,
     Command,
     LogBatch,

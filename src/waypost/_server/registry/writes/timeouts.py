@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-from waypost._protocol.native.commands import Outcome
-from waypost._protocol.native.provider_wire import Outcomes
+from waypost._base.protocol.native.commands import Outcome
+from waypost._base.protocol.native.provider_wire import Outcomes
 from waypost.errors import TimedOut, WaypostError
 
 WRITE_TIMEOUT_S: Final = 5.0

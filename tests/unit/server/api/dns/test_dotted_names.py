@@ -7,9 +7,9 @@ import pytest
 from tests.support.dns_client import running_dns
 from tests.support.dns_fakes import code
 from tests.unit.server.api.tokens import enforce
-from waypost._protocol.access.credentials import DNS
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.access.credentials import DNS
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._server.api.dns import catalog_view
 
 SERVICES = [

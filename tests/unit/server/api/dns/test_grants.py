@@ -8,10 +8,10 @@ from dnslib import RCODE, DNSRecord
 
 from tests.support.dns_client import DnsClient, frame, read_reply, running_dns
 from tests.unit.server.api.tokens import ADMIN_TOKEN, act_as, enforce
-from waypost._protocol.access.credentials import DNS
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.admin_wire import AccessRequest, ClusterRequest
-from waypost._protocol.versions import NEWEST, V1
+from waypost._base.protocol.access.credentials import DNS
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.admin_wire import AccessRequest, ClusterRequest
+from waypost._base.protocol.versions import NEWEST, V1
 from waypost._server.api.dns import server
 from waypost.errors import Rejected
 

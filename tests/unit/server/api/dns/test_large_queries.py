@@ -8,7 +8,7 @@ from dnslib import DNSRecord
 
 from tests.support.dns_client import frame, read_reply, running_dns
 from tests.support.dns_fakes import DnsApi, answer_texts, code, instance, with_instances
-from waypost._protocol.native.agent_wire import AgentQuery
+from waypost._base.protocol.native.agent_wire import AgentQuery
 from waypost._server.api.dns import large_queries, records, zone
 from waypost._server.api.dns.large_queries import LargeQueries
 from waypost._server.api.dns.replies import LargeQuery, QueryResult

@@ -8,11 +8,11 @@ from dnslib import RCODE
 from tests.support.dns_client import running_dns
 from tests.support.dns_fakes import DnsApi, answer_texts, code, instance, with_instances
 from tests.unit.server.api.tokens import enforce
-from waypost._calls.router import candidates_of
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.calls.service_hosts import Candidate
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.calls.service_hosts import Candidate
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.calls.router import candidates_of
 
 NAME = "web.pick.waypost"
 

@@ -18,7 +18,7 @@ from tests.support.dns_client import frame, read_reply, running_dns
 from tests.support.dns_fakes import answer_texts, code
 from tests.support.nodes import running_server
 from tests.support.ports import free_port
-from waypost._protocol.health_checks import NodeEntry
+from waypost._base.protocol.health_checks import NodeEntry
 from waypost._server.api.dns import tcp
 from waypost._server.api.dns.forwarder import read_records, write_question
 from waypost._server.api.dns.metrics import DnsMetrics

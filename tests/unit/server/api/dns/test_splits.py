@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.dns_fakes import DnsApi, instance
 from tests.support.routing import canary_rule, rejecting_rule
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.api.dns import zone
 
 NAME = "web.service.waypost"

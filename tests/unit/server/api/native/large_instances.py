@@ -1,7 +1,7 @@
 """Register enough data to fill the buffers of a connection."""
 
 from tests.support.native_peer import Peer
-from waypost._protocol.native.commands import ClientCommand, Register
+from waypost._base.protocol.native.commands import ClientCommand, Register
 from waypost.model import Instance
 
 TEXT = "x" * 500

@@ -13,9 +13,9 @@ from tests.support.native_peer import number
 from tests.support.tcp import reset_on_close
 from tests.support.waiting import wait_until
 from tests.unit.server.api.native.large_instances import fill, large_registration
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Register
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Register
+from waypost._base.protocol.native.frames import encode_frame
 from waypost._server.api.native.framed_connection import WRITES_UNDER_WAY_MAX
 from waypost.errors import Unavailable
 from waypost.model import Instance

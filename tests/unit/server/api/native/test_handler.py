@@ -8,9 +8,9 @@ import pytest
 from tests.support.native_harness import CLUSTER, NativeHarness, native_harness
 from tests.support.native_peer import Peer, number, refusal
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import (
     Deregister,
     PutCheck,
     Refused,
@@ -18,8 +18,8 @@ from waypost._protocol.native.commands import (
     ReportCheck,
     SetHealth,
 )
-from waypost._protocol.native.commands import Register as Reg
-from waypost._protocol.native.frames import encode_frame
+from waypost._base.protocol.native.commands import Register as Reg
+from waypost._base.protocol.native.frames import encode_frame
 from waypost.model import Instance, Query
 from waypost.model._limits import (
     CLIENT_CHARS_MAX,

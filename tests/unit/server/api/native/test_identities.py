@@ -9,10 +9,10 @@ from tests.support.native_peer import Peer, number
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import token_for
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native import admin_wire, agent_wire, provider_wire, wire
-from waypost._protocol.native.commands import Deregister, Register, SetHealth
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native import admin_wire, agent_wire, provider_wire, wire
+from waypost._base.protocol.native.commands import Deregister, Register, SetHealth
 from waypost.errors import Denied, Rejected, Unauthenticated
 from waypost.model import Instance
 

@@ -12,7 +12,7 @@ from tests.support.native_harness import NativeHarness, NoAgentApis, native_harn
 from tests.support.waiting import wait_until
 from tests.unit.server.api.native.large_instances import fill
 from tests.unit.server.runtime.work import most_per_iteration, work
-from waypost._protocol.native import wire
+from waypost._base.protocol.native import wire
 from waypost._server.api.native import server
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.handler import RequestHandler

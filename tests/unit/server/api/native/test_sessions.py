@@ -5,10 +5,10 @@ import contextlib
 from tests.support.native_harness import NativeHarness
 from tests.support.native_peer import refusal
 from tests.support.waiting import wait_until
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Attach, Register, RegisterChecked
-from waypost._protocol.routing.offers import serving
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Attach, Register, RegisterChecked
+from waypost._base.protocol.routing.offers import serving
 from waypost.model import Instance
 from waypost.model._limits import SESSION_CHARS_MAX, TTL_MS_MAX
 

@@ -5,8 +5,8 @@ import pytest
 from tests.support.native_harness import NativeHarness, native_harness
 from tests.support.native_peer import Peer
 from tests.support.waiting import wait_until
-from waypost._protocol.native import provider_wire, wire
-from waypost._protocol.native.commands import Deregister, Register, SetHealth
+from waypost._base.protocol.native import provider_wire, wire
+from waypost._base.protocol.native.commands import Deregister, Register, SetHealth
 from waypost._server.catalog.history import History
 from waypost._server.registry.observers import BOOKMARK_NS
 from waypost.model import Change, Instance

@@ -6,9 +6,9 @@ import pytest
 
 from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.harness import RestHarness
+from waypost._base.protocol.native.commands import Command, Register
 from waypost._consensus.storage.disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of, read_snapshot_info
-from waypost._protocol.native.commands import Command, Register
 from waypost._server.catalog.snapshot_format import digest, load
 from waypost._server.registry.writes.admission import BACKUPS_MAX
 from waypost.model import Instance

@@ -14,14 +14,14 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.harness import RestHarness, path_of
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
-from waypost._protocol.health_checks import ALIVE
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.native.agent_wire import AgentReport
-from waypost._protocol.native.commands import Apply, PutKey
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.reports.traffic import Counts
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
+from waypost._base.protocol.health_checks import ALIVE
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.agent_wire import AgentReport
+from waypost._base.protocol.native.commands import Apply, PutKey
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.reports.traffic import Counts
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.traffic.slots import SLOT_S, Reporter
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, check_problem, path_of
-from waypost._protocol.native.wire import Resolve, Resolved
+from waypost._base.protocol.native.wire import Resolve, Resolved
 from waypost._server.api.http_server import validation
 from waypost._server.api.rest.errors import error_response
 from waypost._server.registry.views.unfiltered import LocalView

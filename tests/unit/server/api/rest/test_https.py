@@ -15,8 +15,8 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce
 from tests.unit.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
-from waypost._protocol.access.identities import sha256_of, token_of
-from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.access.identities import sha256_of, token_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._server.api.http_server.hosts import addresses_of_this_machine
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.cluster_secret import generate_cluster_secret

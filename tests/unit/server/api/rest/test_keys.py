@@ -7,9 +7,9 @@ import pytest
 from tests.support.nodes import LocalServer, running_server
 from tests.support.steps import count_steps
 from tests.unit.server.api.tokens import act_as, enforce, token_for
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.admin_wire import AccessRequest
-from waypost._protocol.native.commands import OpenLockSession, PutKey
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.commands import OpenLockSession, PutKey
 from waypost._server.runtime import scheduler
 
 

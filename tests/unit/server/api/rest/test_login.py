@@ -8,11 +8,11 @@ import pytest
 from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
+from waypost._base.protocol.access.credentials import SECRET_BYTES
+from waypost._base.protocol.access.identities import sha256_of, token_of
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.commands import PutKey
 from waypost._client.admin import read_audit, request_access, request_cluster
-from waypost._protocol.access.credentials import SECRET_BYTES
-from waypost._protocol.access.identities import sha256_of, token_of
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.commands import PutKey
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import LOGOUTS_MAX, IdentityTable
 from waypost._server.features.access import console_logins as logins

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.reports.traffic import (
     CallCounts,
     Counts,
     InstanceCounts,

@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, path_of
-from waypost._protocol.native.provider_wire import Verified
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.native.provider_wire import Verified
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.features.checks.reachability import Reachability
 from waypost.model import Health
 

@@ -14,7 +14,7 @@ from tests.support.nodes import running_server
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.rest.harness import INSTANCE, RestHarness, path_of
-from waypost._protocol.native.wire import Resolve, Resolved
+from waypost._base.protocol.native.wire import Resolve, Resolved
 from waypost._server.api.http_server import connection, server, validation
 from waypost._server.registry.views.unfiltered import LocalView
 

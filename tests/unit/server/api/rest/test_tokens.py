@@ -10,8 +10,8 @@ from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import ADMIN_TOKEN, ORDERS_TOKEN, enforce
-from waypost._protocol.access.identities import Grants, sha256_of, token_of
-from waypost._protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost.model import Instance
 
 PATHS = ["/api/v1/services", "/v1/catalog/service/orders", "/eureka/apps", "/metrics", "/v1/kv/a"]

@@ -23,10 +23,10 @@ from tests.support.secured import (
     subject,
 )
 from tests.support.waiting import wait_until
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._client.admin import request_configuration
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.native.commands import Apply
-from waypost._protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._server.app import Server
 from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.registry.auth.seen_clients import RECENT_S

@@ -21,20 +21,20 @@ from tests.support.secured import (
     subject,
 )
 from tests.support.waiting import wait_until
-from waypost._client.admin import request_configuration, request_protection
-from waypost._protocol.access import mutual_tls
-from waypost._protocol.access.certificates import generate_key, signing_request
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.access.mutual_tls import (
+from waypost._base.protocol.access import mutual_tls
+from waypost._base.protocol.access.certificates import generate_key, signing_request
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.mutual_tls import (
     InboundReport,
     Protection,
     ProtectionRequest,
     ReportedCaller,
 )
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import Apply, Deregister, Register
-from waypost._protocol.native.configuration import ConfigurationRequest
-from waypost._protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Apply, Deregister, Register
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._client.admin import request_configuration, request_protection
 from waypost._server.features.access import inbound_reports
 from waypost._server.features.access.inbound_reports import GRACE_NS
 from waypost.errors import Denied, Invalid, Rejected

@@ -22,13 +22,11 @@ from tests.unit.server.features.access.test_workload_logins import (
     signed,
     with_jwt,
 )
-from waypost._client.admin import read_status
-from waypost._client.registry import core_of
-from waypost._protocol.access.claims import Claims
-from waypost._protocol.access.identities import Credential, Grants, Identity
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.native.admin_wire import Ended
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.claims import Claims
+from waypost._base.protocol.access.identities import Credential, Grants, Identity
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.native.admin_wire import Ended
+from waypost._base.protocol.native.commands import (
     ActFor,
     Attach,
     DropTrustRule,
@@ -40,6 +38,8 @@ from waypost._protocol.native.commands import (
     Refused,
     Register,
 )
+from waypost._client.admin import read_status
+from waypost._client.registry import core_of
 from waypost._server.catalog.access import token_expiry, trust_rules, workloads
 from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.catalog.snapshot_format import dump, load

@@ -31,12 +31,9 @@ from tests.support.secured import (
 )
 from tests.support.waiting import wait_until
 from tests.unit.server.catalog.feed import Feed
-from waypost._client.admin import read_status, request_access
-from waypost._client.link.channel import Channel
-from waypost._client.registry import core_of
-from waypost._protocol.access.connection_string import parse_connection_string
-from waypost._protocol.access.credentials import SECRET_BYTES
-from waypost._protocol.access.identities import (
+from waypost._base.protocol.access.connection_string import parse_connection_string
+from waypost._base.protocol.access.credentials import SECRET_BYTES
+from waypost._base.protocol.access.identities import (
     Credential,
     Grants,
     Identity,
@@ -44,10 +41,10 @@ from waypost._protocol.access.identities import (
     sha256_of,
     token_of,
 )
-from waypost._protocol.access.trust_rules import TrustRule
-from waypost._protocol.health_checks import Check, NodeEntry
-from waypost._protocol.native import admin_wire, wire
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.trust_rules import TrustRule
+from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native import admin_wire, wire
+from waypost._base.protocol.native.commands import (
     ActFor,
     Command,
     DropTrustRule,
@@ -58,6 +55,9 @@ from waypost._protocol.native.commands import (
     PutNode,
     PutTrustRule,
 )
+from waypost._client.admin import read_status, request_access
+from waypost._client.link.channel import Channel
+from waypost._client.registry import core_of
 from waypost._server.app import Server
 from waypost._server.catalog.access import workloads
 from waypost._server.catalog.apply import apply_entry

@@ -7,9 +7,9 @@ from typing import Any, cast
 import pytest
 
 from tests.support.waiting import wait_until
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import PutCheck
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import PutCheck
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks import probe_scheduler

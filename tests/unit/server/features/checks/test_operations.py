@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 
 from tests.support.nodes import LocalServer, running_server
-from waypost._protocol.check_validation import validate_check
-from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.check_validation import validate_check
+from waypost._base.protocol.health_checks import Check, NodeEntry
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance, UnknownNode
 from waypost.model import Instance
 

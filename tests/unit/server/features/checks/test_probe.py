@@ -20,12 +20,12 @@ from tests.support.check_targets import (
 )
 from tests.support.ports import free_port
 from tests.support.tcp import Handler, reset_on_close
-from waypost._net.host_names import HostNames
-from waypost._probes import grpc_probe, http_probe
-from waypost._probes.probe import Probes, TlsContexts
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.check_validation import validate_check
-from waypost._protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check
+from waypost._base.net.host_names import HostNames
+from waypost._base.protocol.check_validation import validate_check
+from waypost._base.protocol.health_checks import DIALLED_KINDS, OUTPUT_BYTES_MAX, Check
+from waypost._client.probes import grpc_probe, http_probe
+from waypost._client.probes.probe import Probes, TlsContexts
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 

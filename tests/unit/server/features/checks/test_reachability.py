@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.waiting import wait_until
-from waypost._probes.dialing import NotDialled
+from waypost._client.probes.dialing import NotDialled
 from waypost._server.features.checks.reachability import (
     QUEUED_MAX,
     TESTS_PER_S_MAX,

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from tests.support.waiting import wait_until
-from waypost._probes import probe
-from waypost._probes.http_probe import HttpResponseReader
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import Check, CheckState
-from waypost._protocol.native.commands import Command, OpenLockSession, PutCheck, SetRouting
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.health_checks import Check, CheckState
+from waypost._base.protocol.native.commands import Command, OpenLockSession, PutCheck, SetRouting
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.probes import probe
+from waypost._client.probes.http_probe import HttpResponseReader
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.tables.ownership import Share
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node

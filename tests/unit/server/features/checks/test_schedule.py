@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
+from waypost._base.protocol.health_checks import SEVERITIES, Check, CheckState, CheckStatus
 from waypost._server.features.checks.schedule import (
     confirmation_delay_s,
     grace_delay_s,

@@ -10,10 +10,10 @@ import pytest
 
 from tests.support.processes import is_alive
 from tests.support.waiting import wait_until
-from waypost._probes.probe import Probes
-from waypost._probes.probe_result import ProbeResult
-from waypost._probes.script_probe import PRINTED_BYTES_MAX, Scripts
-from waypost._protocol.health_checks import Check
+from waypost._base.protocol.health_checks import Check
+from waypost._client.probes.probe import Probes
+from waypost._client.probes.probe_result import ProbeResult
+from waypost._client.probes.script_probe import PRINTED_BYTES_MAX, Scripts
 from waypost._server.transport.dialer import Dialer
 from waypost.model._limits import OUTPUT_BYTES_MAX
 

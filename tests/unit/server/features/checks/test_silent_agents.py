@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from waypost._probes.probe import Probes
-from waypost._protocol.health_checks import ALIVE, Check, by_agent
-from waypost._protocol.native.agent_wire import AgentReport, AgentResults
-from waypost._protocol.native.commands import OpenLockSession, PutCheck, ReportCheck
-from waypost._protocol.routing.offers import serving
+from waypost._base.protocol.health_checks import ALIVE, Check, by_agent
+from waypost._base.protocol.native.agent_wire import AgentReport, AgentResults
+from waypost._base.protocol.native.commands import OpenLockSession, PutCheck, ReportCheck
+from waypost._base.protocol.routing.offers import serving
+from waypost._client.probes.probe import Probes
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.lock_sessions import bound_check
 from waypost._server.cluster.node_config import NodeConfig

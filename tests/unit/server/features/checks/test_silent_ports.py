@@ -12,8 +12,8 @@ from tests.support import nacos_peer, native_peer
 from tests.support.nodes import LocalServer, running_server
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
-from waypost._net.host_port import split_host_port
-from waypost._protocol.native.commands import Register
+from waypost._base.net.host_port import split_host_port
+from waypost._base.protocol.native.commands import Register
 from waypost.model import Instance
 
 pytestmark = pytest.mark.slow

@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 
 from tests.support.routing import rejecting_rule
-from waypost._probes import probe
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Apply, OpenLockSession, PutCheck, SetRouting
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.routing.offers import serving
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Apply, OpenLockSession, PutCheck, SetRouting
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.routing.offers import serving
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._client.probes import probe
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from waypost._probes import probe
-from waypost._probes.probe_result import ProbeResult
-from waypost._protocol.access.identities import Grants, sha256_of
-from waypost._protocol.health_checks import Check
-from waypost._protocol.json_views import instance_view, reason_of
-from waypost._protocol.native.commands import PutCheck, PutIdentity, SetAccess
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.json_views import instance_view, reason_of
+from waypost._base.protocol.native.commands import PutCheck, PutIdentity, SetAccess
+from waypost._client.probes import probe
+from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
 from waypost._server.features.checks.runner import CheckRunner

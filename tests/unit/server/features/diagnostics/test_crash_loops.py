@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support.nodes import LocalServer, running_server
-from waypost._protocol.native.commands import Apply, RecordRun
-from waypost._protocol.native.declarations import DeclaredWorker
-from waypost._protocol.native.programs import KILLED_AT_STOP
+from waypost._base.protocol.native.commands import Apply, RecordRun
+from waypost._base.protocol.native.declarations import DeclaredWorker
+from waypost._base.protocol.native.programs import KILLED_AT_STOP
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, ENDED_MAX
 from waypost.model import Instance
 

@@ -15,10 +15,10 @@ from tests.support.applications import (
 from tests.support.nodes import LocalServer, running_server
 from tests.unit.server.api.tokens import enforce, token_for
 from tests.virtual.deployment import advance
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.applications import Confirmation
-from waypost._protocol.native.commands import Deregister
-from waypost._protocol.native.standing import FailedStart, StandingRequest
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.applications import Confirmation
+from waypost._base.protocol.native.commands import Deregister
+from waypost._base.protocol.native.standing import FailedStart, StandingRequest
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.slow]

@@ -8,9 +8,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from tests.support.steps import count_steps
-from waypost._cli.history import rows_of
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import (
     Deregister,
     LogBatch,
     Register,
@@ -19,10 +18,11 @@ from waypost._protocol.native.commands import (
     SetHealth,
     SetRouting,
 )
-from waypost._protocol.native.diagnostics import Difference
-from waypost._protocol.native.wire import Inspect
-from waypost._protocol.routing.rules import RoutingRule
-from waypost._protocol.timestamps import parse_time
+from waypost._base.protocol.native.diagnostics import Difference
+from waypost._base.protocol.native.wire import Inspect
+from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.timestamps import parse_time
+from waypost._cli.history import rows_of
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog

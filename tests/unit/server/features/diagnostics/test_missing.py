@@ -13,9 +13,9 @@ from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
-from waypost._protocol.native.commands import Apply, Deregister
-from waypost._protocol.native.declarations import DeclaredService, DeclaredWorker
-from waypost._protocol.reports.traffic import CallCounts, TrafficReport
+from waypost._base.protocol.native.commands import Apply, Deregister
+from waypost._base.protocol.native.declarations import DeclaredService, DeclaredWorker
+from waypost._base.protocol.reports.traffic import CallCounts, TrafficReport
 from waypost._server.features.diagnostics import missing, node_metrics
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]

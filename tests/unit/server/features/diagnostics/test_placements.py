@@ -20,9 +20,9 @@ from tests.support.applications import (
 from tests.support.nodes import LocalServer, running_server
 from tests.unit.server.api.tokens import act_as, enforce
 from tests.virtual.deployment import advance
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.applications import RecordedRelease
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.applications import RecordedRelease
+from waypost._base.protocol.native.commands import (
     Apply,
     Attach,
     Command,
@@ -32,9 +32,9 @@ from waypost._protocol.native.commands import (
     Refused,
     Suspect,
 )
-from waypost._protocol.native.declarations import DeclaredService, DeclaredWorker
-from waypost._protocol.native.placements import PlacementHealth, ReplicaGroup
-from waypost._protocol.problems import NodeProblem
+from waypost._base.protocol.native.declarations import DeclaredService, DeclaredWorker
+from waypost._base.protocol.native.placements import PlacementHealth, ReplicaGroup
+from waypost._base.protocol.problems import NodeProblem
 from waypost._server.catalog.configuration.applications import DEPLOY_SILENCE_MS
 from waypost._server.registry.node import Node
 from waypost.errors import Denied

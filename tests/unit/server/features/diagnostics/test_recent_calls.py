@@ -3,8 +3,13 @@
 import pytest
 
 from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
-from waypost._protocol.native.diagnostics import RecentCalls, VersionCalls
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, TrafficSource
+from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
+from waypost._base.protocol.reports.traffic import (
+    Counts,
+    InstanceCounts,
+    TrafficReport,
+    TrafficSource,
+)
 from waypost._server.runtime.chunking import at_once
 
 pytestmark = pytest.mark.slow

@@ -8,11 +8,11 @@ from unittest import mock
 import pytest
 
 from tests.support.nodes import LocalServer, running_server
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Apply, Deregister, Expire, PutCheck, SetRouting
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Apply, Deregister, Expire, PutCheck, SetRouting
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics import service_problems
 from waypost._server.features.diagnostics.service_list import has_bad_calls
 from waypost._server.features.diagnostics.states import ServiceStates

@@ -11,14 +11,20 @@ from tests.support.nodes import running_server
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
 from tests.unit.server.catalog.feed import Feed
 from tests.unit.server.catalog.test_rollouts import down, up
+from waypost._base.protocol.access.identities import OPERATOR, Grants, Quota
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import (
+    ActFor,
+    PutIdentity,
+    Refused,
+    SetAccess,
+    SetRouting,
+)
+from waypost._base.protocol.native.diagnostics import PastChanges
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule, validate_rule
 from waypost._cli.history import rows_of
 from waypost._client.admin import read_audit
-from waypost._protocol.access.identities import OPERATOR, Grants, Quota
-from waypost._protocol.native import wire
-from waypost._protocol.native.commands import ActFor, PutIdentity, Refused, SetAccess, SetRouting
-from waypost._protocol.native.diagnostics import PastChanges
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rules import Rollout, RoutingRule, validate_rule
 from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.diagnostics.history import with_rules

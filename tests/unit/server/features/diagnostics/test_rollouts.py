@@ -7,11 +7,11 @@ import waypost
 from tests.support.nodes import running_server
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
-from tests.unit.balance.records import record
+from tests.unit.client.balance.records import record
+from waypost._base.protocol.native.diagnostics import ServiceDetails
+from waypost._base.protocol.native.wire import Inspect
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule
 from waypost._client.registry import core_of
-from waypost._protocol.native.diagnostics import ServiceDetails
-from waypost._protocol.native.wire import Inspect
-from waypost._protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.features.diagnostics.rollouts import _problems_of
 from waypost._server.features.traffic.rollouts.explanations import versions_of
 from waypost._server.features.traffic.rollouts.fleet import Fleet

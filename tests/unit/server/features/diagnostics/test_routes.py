@@ -5,12 +5,17 @@ import pytest
 
 from tests.unit.server.api.test_traffic import TrafficHarness, described, traffic_harness
 from tests.unit.server.api.tokens import enforce, token_for
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import Deregister
-from waypost._protocol.reports.attempt_keys import FAILED
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport, TrafficSource
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import Deregister
+from waypost._base.protocol.reports.attempt_keys import FAILED
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import (
+    Counts,
+    InstanceCounts,
+    TrafficReport,
+    TrafficSource,
+)
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.traffic.failing_routes import RETAINED_S, ROUTES_MAX
 from waypost._server.features.traffic.report_limits import validate_report

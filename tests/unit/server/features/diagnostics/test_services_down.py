@@ -9,11 +9,11 @@ import pytest
 
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import Apply, Deregister, Expire, PutCheck, Suspect
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.diagnostics import PastChanges
 from waypost._cli.history import rows_of
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import Apply, Deregister, Expire, PutCheck, Suspect
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.native.diagnostics import PastChanges
 from waypost._server.features.diagnostics import service_problems
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost.model import Health, Instance

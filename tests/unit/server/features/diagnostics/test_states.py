@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.nodes import LocalServer, running_server
-from waypost._protocol.health_checks import Check
-from waypost._protocol.native.commands import (
+from waypost._base.protocol.health_checks import Check
+from waypost._base.protocol.native.commands import (
     Apply,
     Deregister,
     Expire,
@@ -16,9 +16,9 @@ from waypost._protocol.native.commands import (
     SetRouting,
     Suspect,
 )
-from waypost._protocol.native.declarations import DeclaredService
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 from waypost._server.features.diagnostics.crashes import LOST_MS
 from waypost.model import Instance

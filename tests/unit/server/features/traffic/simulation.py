@@ -15,7 +15,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.reports.traffic import (
     BUCKETS,
     REPORT_S,
     Counts,
@@ -24,9 +24,9 @@ from waypost._protocol.reports.traffic import (
     bucket_of,
     upper_bound_s,
 )
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rollouts import RolloutStatus
-from waypost._protocol.routing.rules import Rollout, RolloutState, RoutingRule
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollouts import RolloutStatus
+from waypost._base.protocol.routing.rules import Rollout, RolloutState, RoutingRule
 from waypost._server.catalog.routing.rollouts import begun, in_state, started
 from waypost._server.features.traffic.rollouts.decisions import current_status, decide
 from waypost._server.features.traffic.rollouts.explanations import status_of

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from waypost._protocol.reports.traffic import CallCounts
+from waypost._base.protocol.reports.traffic import CallCounts
 from waypost._server.features.traffic import call_health
 from waypost._server.features.traffic.call_health import FORGET_S, VALID_MIN_S, CallHealth
 from waypost._server.runtime.chunking import at_once

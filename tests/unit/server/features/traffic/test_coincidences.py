@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 
 pytestmark = pytest.mark.slow
 

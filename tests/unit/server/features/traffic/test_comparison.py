@@ -6,8 +6,8 @@ import pytest
 
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
 from tests.unit.server.features.traffic.test_progress import FAILING, HOOKED, SHORT, SILENT, SLOW
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficSource, bucket_of
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficSource, bucket_of
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 
 FAST = bucket_of(1_000_000)
 

@@ -5,8 +5,8 @@ import pytest
 from tests.unit.server.features.traffic.simulation import NEW, Consumer, Run, Version
 from tests.unit.server.features.traffic.test_comparison import quick
 from tests.unit.server.features.traffic.test_witnesses import after_reports
-from waypost._protocol.reports.traffic import Counts, InstanceCounts
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 
 CHECK_URL = "http://127.0.0.1/"
 GOOD = Version(replicas=2, errors=0)

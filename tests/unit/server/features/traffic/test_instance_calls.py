@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from waypost._protocol.reports.tally import Tally
-from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._base.protocol.reports.tally import Tally
+from waypost._base.protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.instance_faults import RETAINED_S
 from waypost._server.features.traffic.slots import Reporter

@@ -14,12 +14,12 @@ from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import bearer
 from tests.support.waiting import TIMEOUT_S
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
-from waypost._protocol.access.identities import Grants
-from waypost._protocol.native.commands import Deregister
-from waypost._protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
-from waypost._protocol.routing.rollout_plan import RolloutPlan, validate_plan
-from waypost._protocol.routing.rollouts import RolloutRequest, RolloutStatus
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.commands import Deregister
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan, validate_plan
+from waypost._base.protocol.routing.rollouts import RolloutRequest, RolloutStatus
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.traffic.rollouts.controller import DECIDE_NS, LISTEN_NS

@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from tests.unit.server.features.traffic.test_traffic import TrafficHarness, counts, current_of
-from waypost._protocol.native.diagnostics import ServiceTraffic
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.native.diagnostics import ServiceTraffic
+from waypost._base.protocol.reports.traffic import (
     CallCounts,
     Counts,
     InstanceCounts,

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from waypost._protocol.native.diagnostics import ServiceTraffic, TrafficSummary
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.native.diagnostics import ServiceTraffic, TrafficSummary
+from waypost._base.protocol.reports.traffic import (
     Counts,
     InstanceCounts,
     TrafficReport,

@@ -17,9 +17,9 @@ from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
 from tests.support.webhooks import SECRET, Receiver, deploy, receiving
 from tests.unit.server.registry.sites.test_splits import catch_up
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollouts import RolloutAction, RolloutRequest, RolloutStatus
 from waypost._client.registry import core_of
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rollouts import RolloutAction, RolloutRequest, RolloutStatus
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features import webhooks

@@ -14,8 +14,8 @@ from tests.unit.server.features.traffic.test_progress import (
     SLOW,
     two_steps,
 )
-from waypost._protocol.reports.traffic import Counts, InstanceCounts
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.features.traffic.rollouts.witnesses import IDENTITIES_MAX, PROVIDERS
 
 ACCUSER = fixed(Counts(10**6, 10**6), quick(10**8), "liar")

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Replica, Run, Version
-from waypost._balance.routing import Split, golden_sequence
-from waypost._protocol.reports.attempt_keys import PAGE_PART, bucket_for
-from waypost._protocol.reports.statuses import REDIRECT
-from waypost._protocol.reports.tally import PagePart, Tally
-from waypost._protocol.reports.traffic import REPORT_S, InstanceCounts
+from waypost._base.protocol.reports.attempt_keys import PAGE_PART, bucket_for
+from waypost._base.protocol.reports.statuses import REDIRECT
+from waypost._base.protocol.reports.tally import PagePart, Tally
+from waypost._base.protocol.reports.traffic import REPORT_S, InstanceCounts
+from waypost._client.balance.routing import Split, golden_sequence
 
 Fault = Literal["none", "one page fails", "one visitor fails", "api fails"]
 """API calls fail on one or all pages of a visitor in both versions, or on all of the new one's.

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
-from waypost._calls.balancer import Balancer
+from waypost._client.calls.balancer import Balancer
 from waypost.integrations.httpx import AsyncTransport
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
-from waypost._protocol.reports.traffic import CallCounts, TrafficReport
+from waypost._base.protocol.reports.traffic import CallCounts, TrafficReport
 from waypost.model import validate_service
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ import pytest
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
 from tests.unit.server.registry.recorders import Reader
-from waypost._protocol.native.commands import Register
+from waypost._base.protocol.native.commands import Register
 from waypost._server.registry.reads.watcher import WatchOptions
 from waypost.model import Instance
 

@@ -12,9 +12,9 @@ from tests.support.sites import SiteNetwork, ids
 from tests.support.waiting import wait_until
 from tests.unit.server.api.test_call_settings import declare, loaded_view
 from tests.unit.server.registry.sites.test_apis import hosts
-from waypost._protocol.calls.call_settings import CallSettings
-from waypost._protocol.native.commands import Attach, Register, Suspect
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.native.commands import Attach, Register, Suspect
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.api.native import watches
 from waypost._server.cluster import site_updates
 from waypost._server.registry import observers

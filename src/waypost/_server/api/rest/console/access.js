@@ -57,7 +57,7 @@ const PERMISSIONS = {
   deploy: "代领令牌",
 };
 
-/** Translates `grants_text` in _protocol/access/identities.py. */
+/** Translates `grants_text` in _base/protocol/access/identities.py. */
 function grantsInChinese({ admin, viewer, namespace, ...lists }) {
   const phrases = [
     admin && "全部权限",

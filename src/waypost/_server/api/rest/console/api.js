@@ -7,7 +7,7 @@ export const session = { isDemo: false, name: "", grants: null };
 
 const covers = (patterns, name) =>
   patterns.some((each) => each === name || (each.endsWith("*") && name.startsWith(each.slice(0, -1))));
-// These rules match _protocol/access/identities.py. A full name is "NAMESPACE/NAME", or "/NAME" without a namespace.
+// These rules match _base/protocol/access/identities.py. A full name is "NAMESPACE/NAME", or "/NAME" without a namespace.
 const coversFull = (patterns, name) => covers(patterns.map((each) => each.replace(/^\*(?=\/)/, () => name.split("/")[0])), name);
 const fullService = (name) => (name.includes("/") ? name : `/${name}`);
 const coversService = (patterns, name) => coversFull(patterns.map(fullService), fullService(name));

@@ -52,7 +52,7 @@ const sourcedText = ({ sources, unaccounted }) =>
 export const statusesOf = ({ statuses }) =>
   Object.entries(statuses).sort(([a, x], [b, y]) => isClientError(a) - isClientError(b) || y - x);
 
-// The rule matches _protocol/reports/statuses.py.
+// The rule matches _base/protocol/reports/statuses.py.
 export const isClientError = (status) =>
   !/^(5\d\d|429|[a-z_]+|DATA_LOSS|DEADLINE_EXCEEDED|INTERNAL|RESOURCE_EXHAUSTED|UNAVAILABLE|UNKNOWN)$/.test(status);
 

@@ -26,14 +26,14 @@ from collections.abc import Iterable, Mapping
 from math import ceil, log2
 from typing import Final, NamedTuple
 
-from waypost._protocol.reports.traffic import (
+from waypost._base.protocol.reports.traffic import (
     BUCKETS_PER_DOUBLING,
     OVERDUE_S,
     Counts,
     bucket_of,
     upper_bound_s,
 )
-from waypost._protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
+from waypost._base.protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
 from waypost._server.features.traffic.rollouts.evidence import (
     ERROR_FACTOR,
     SIGNALS,

@@ -12,11 +12,11 @@ from contextvars import Context
 from functools import partial
 from typing import Final
 
-from waypost._protocol.access.credentials import ANYONE
-from waypost._protocol.native.commands import SetRouting
-from waypost._protocol.reports.traffic import InstanceCounts, TrafficSource
-from waypost._protocol.routing.rollouts import RolloutStatus
-from waypost._protocol.routing.rules import Rollout, RoutingRule, validate_rule
+from waypost._base.protocol.access.credentials import ANYONE
+from waypost._base.protocol.native.commands import SetRouting
+from waypost._base.protocol.reports.traffic import InstanceCounts, TrafficSource
+from waypost._base.protocol.routing.rollouts import RolloutStatus
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule, validate_rule
 from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied

@@ -19,9 +19,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._protocol.durations import format_duration
-from waypost._protocol.routing.rollouts import HOW_TO_REPORT, RolloutStatus
-from waypost._protocol.routing.rules import RolloutLabel, RoutingRule
+from waypost._base.protocol.durations import format_duration
+from waypost._base.protocol.routing.rollouts import HOW_TO_REPORT, RolloutStatus
+from waypost._base.protocol.routing.rules import RolloutLabel, RoutingRule
 from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.features.traffic.rollouts import explanations, holds
 from waypost._server.features.traffic.rollouts.fleet import Fleet

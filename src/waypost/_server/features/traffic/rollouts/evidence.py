@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from math import exp, inf, log, log1p, sqrt
 from typing import Final, Literal, NamedTuple, get_args
 
-from waypost._protocol.reports.traffic import BUCKETS_PER_DOUBLING, Counts
+from waypost._base.protocol.reports.traffic import BUCKETS_PER_DOUBLING, Counts
 
 Signal = Literal[
     "errors",

@@ -6,11 +6,11 @@ from typing import Final
 
 from msgspec.structs import asdict
 
-from waypost._protocol.reports.statuses import UNKNOWN
-from waypost._protocol.reports.traffic import OVERDUE_S, upper_bound_s
-from waypost._protocol.routing.rollout_plan import RolloutPlan
-from waypost._protocol.routing.rollouts import RolloutStatus, VersionFigures, VersionShare
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.reports.statuses import UNKNOWN
+from waypost._base.protocol.reports.traffic import OVERDUE_S, upper_bound_s
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollouts import RolloutStatus, VersionFigures, VersionShare
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES
 from waypost._server.features.traffic.rollouts.evidence import Failures, Signal
 from waypost._server.features.traffic.rollouts.fleet import Fleet

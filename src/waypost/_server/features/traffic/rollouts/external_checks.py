@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from waypost._protocol.routing.rules import Rollout
+from waypost._base.protocol.routing.rules import Rollout
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.traffic.rollouts.decisions import current_status
 from waypost._server.features.traffic.rollouts.progress import Progress

@@ -4,10 +4,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
-from waypost._protocol.generated_ids import primary_id, secondary_id
-from waypost._protocol.reports.traffic import InstanceCounts
-from waypost._protocol.routing.offers import Candidate, Offers, candidate_of
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.generated_ids import primary_id, secondary_id
+from waypost._base.protocol.reports.traffic import InstanceCounts
+from waypost._base.protocol.routing.offers import Candidate, Offers, candidate_of
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost.model import InstanceId, Record, is_resolvable
 
 REPLACED_MS: Final = 30_000

@@ -6,7 +6,7 @@ canary has a healthy instance.
 
 from typing import Final
 
-from waypost._protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 
 SHORT_STEP_MS: Final = 10_000
 """The default hold of each step but the last. Every caller reports twice in this time."""

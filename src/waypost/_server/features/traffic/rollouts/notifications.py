@@ -18,7 +18,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._protocol.routing.rules import Rollout, RoutingRule, rollout_text
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule, rollout_text
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.traffic.rollouts.controller import RolloutController
 from waypost._server.features.traffic.rollouts.explanations import status_of

@@ -14,15 +14,15 @@ from typing import Final
 
 from msgspec.structs import asdict, replace
 
-from waypost._protocol.native.commands import SetRouting
-from waypost._protocol.routing.rollout_plan import validate_plan
-from waypost._protocol.routing.rollouts import (
+from waypost._base.protocol.native.commands import SetRouting
+from waypost._base.protocol.routing.rollout_plan import validate_plan
+from waypost._base.protocol.routing.rollouts import (
     HOW_TO_REPORT,
     RolloutList,
     RolloutRequest,
     RolloutStatus,
 )
-from waypost._protocol.routing.rules import RoutingRule, validate_names, validate_rule
+from waypost._base.protocol.routing.rules import RoutingRule, validate_names, validate_rule
 from waypost._server.catalog.routing import rollouts as transitions
 from waypost._server.catalog.routing.rollouts import Running
 from waypost._server.features.traffic.rollouts.controller import RolloutController

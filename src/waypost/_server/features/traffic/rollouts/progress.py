@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from waypost._protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
-from waypost._protocol.routing.rules import Rollout, RoutingRule
+from waypost._base.protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._base.protocol.routing.rules import Rollout, RoutingRule
 from waypost._server.features.traffic.rollouts import holds
 from waypost._server.features.traffic.rollouts.fleet import Fleet, RestartComparison
 from waypost._server.features.traffic.rollouts.samples import PageLoads, Sampler

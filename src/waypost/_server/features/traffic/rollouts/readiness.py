@@ -4,17 +4,17 @@ The instances and the rule come from one revision of this site's catalog. A vers
 in the log entry that registers it, so it cannot appear as accepted in between.
 """
 
-from waypost._net.host_port import join_host_port
-from waypost._protocol.native import wire
-from waypost._protocol.routing.readiness import (
+from waypost._base.net.host_port import join_host_port
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.routing.readiness import (
     REASONS,
     ReadyRequest,
     ReadyState,
     ReadyStatus,
     is_readiness_url,
 )
-from waypost._protocol.routing.rollouts import after_rejection
-from waypost._protocol.routing.rules import RoutingRule, state_text
+from waypost._base.protocol.routing.rollouts import after_rejection
+from waypost._base.protocol.routing.rules import RoutingRule, state_text
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.node import Node

@@ -10,8 +10,8 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from waypost._protocol.reports.traffic import Counts, InstanceCounts
-from waypost._protocol.routing.rules import RoutingRule
+from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
+from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost.model import InstanceId
 

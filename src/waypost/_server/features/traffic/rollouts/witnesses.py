@@ -23,8 +23,8 @@ from dataclasses import replace
 from math import log
 from typing import Final, NamedTuple
 
-from waypost._protocol.reports.traffic import REPORT_S
-from waypost._protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
+from waypost._base.protocol.reports.traffic import REPORT_S
+from waypost._base.protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
 from waypost._server.features.traffic.rollouts.comparison import Comparison
 from waypost._server.features.traffic.rollouts.evidence import (
     DOUBT,

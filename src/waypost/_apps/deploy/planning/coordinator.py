@@ -1,0 +1,519 @@
+"""Runs a whole deploy: it plans and checks, performs the steps, and then finishes or withdraws.
+
+A withdrawal removes only the trials, so the versions that earlier steps have accepted stay.
+
+``plan.record`` is the record before this deploy, and ``writer.record`` is the current one.
+"""
+
+import re
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from waypost._apps.deploy.messages import Beginning
+from waypost._apps.deploy.on_machine.machine import Machine
+from waypost._apps.deploy.planning import adoption, lost_machines, safeguards, versioning
+from waypost._apps.deploy.planning.context import Clock, DeployContext
+from waypost._apps.deploy.planning.fleet import Fleet, survey_fleet
+from waypost._apps.deploy.planning.plan import Plan, listed, make_plan
+from waypost._apps.deploy.planning.procedures import Releaser
+from waypost._apps.deploy.planning.recognition import recognize, stale_tokens
+from waypost._apps.deploy.planning.record import Shipping, newest_record
+from waypost._apps.deploy.planning.record_writer import RecordWriter
+from waypost._apps.deploy.planning.reporting import (
+    ProgressLines,
+    Reporter,
+    describe_removal,
+    describe_withdrawal,
+    report_intention,
+    report_step,
+)
+from waypost._apps.deploy.planning.schedule import Failed, Schedule
+from waypost._apps.deploy.planning.step import Step
+from waypost._apps.deploy.units import is_shipped
+from waypost._base.protocol.native.applications import ApplicationRecord
+from waypost.errors import WaypostError
+
+_READ_ONLY: Final = re.compile(r"read-only file ?system|\bEROFS\b", re.IGNORECASE)
+
+
+class DeployOptions(NamedTuple):
+    timeout_s: float
+    holder: str = ""
+    """The folder, user and host of this deploy, which a deploy that waits for its lock shows."""
+    ssh_targets: Sequence[str] = ()
+    """``--ssh``: The machines, for the commands that a message suggests."""
+    environment: str = ""
+    """``--namespace``: The environment, or "" for production."""
+    is_dry: bool = False
+    """``--dry-run``: Only show what would change."""
+    leaves_data: Collection[str] = ()
+    """``--leave-data``: The programs that may move or leave the file without their data."""
+    without: Collection[str] = ()
+    """``--without``: The machines that may be left out although they still run programs."""
+    anyway: bool = False
+    """``--anyway``: Allow changes in a deployed folder, and the removal of a service in use."""
+    skips_canaries: bool = False
+    """``--now``: A new version only has to become healthy, even if it was rejected before."""
+    restarted: Collection[str] = ()
+    """``--restart``: The programs whose processes are replaced even if nothing has changed."""
+    is_removal: bool = False
+    """``--remove``: Remove the whole application."""
+    is_same_application: bool = False
+    """``--same-application``: Allow a folder in another place than the earlier releases."""
+    shipping: Shipping | None = None
+    """``--from``: The machines are locked already, and have the release and its variables."""
+
+
+class Deploy:
+    """One run of the command. Creating it makes all checks, and changes nothing."""
+
+    def __init__(
+        self,
+        machines: Sequence[Machine],
+        folder: str,
+        reporter: Reporter,
+        options: DeployOptions,
+        clock: Clock = Clock(),  # noqa: B008  (it is immutable)
+    ) -> None:
+        self._reporter = reporter
+        self._shown_errors = set[str]()
+        self._anyway = options.anyway
+        self._shipping = options.shipping
+
+        # A dry run takes no locks.
+        holder = None if options.is_dry or options.shipping else options.holder
+        fleet = survey_fleet(
+            machines, folder, holder, options.environment, is_removal=options.is_removal
+        )
+        state = fleet.lead.read_record()
+        safeguards.check_cluster_version(state)
+        safeguards.check_room(state)
+        stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
+        record = newest_record(fleet, stored)
+        if placements := lost_machines.placements(fleet, record, options.without):
+            fleet = survey_fleet(machines, folder, None, options.environment, placements=placements)
+        fleet, record, notes = recognize(fleet, record, state)
+        fleet = versioning.with_common_key(fleet, record)
+        record = adoption.adopted(record, fleet, options.without)
+        for note in notes:  # They may explain a refusal.
+            reporter.note(note)
+        plan = _make_checked_plan(fleet, record, options)
+        self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
+        stopping = safeguards.check_absent_machines(
+            fleet, plan.record, options.without, reporter, clock
+        )
+
+        self._fleet = fleet
+        self._plan = plan
+        self._writer = RecordWriter(fleet, plan, state, stopping, clock.now)
+        self._context = DeployContext(
+            fleet=fleet,
+            plan=plan,
+            writer=self._writer,
+            reporter=reporter,
+            progress=ProgressLines(reporter, clock.now),
+            clock=clock,
+            timeout_s=options.timeout_s,
+            ssh_targets=options.ssh_targets,
+            skips_canaries=options.skips_canaries,
+            is_retry=options.shipping is not None and options.shipping.is_retry,
+        )
+        self._releaser = Releaser(self._context)
+        if not (_is_rollback(plan, options) or options.skips_canaries):
+            self._releaser.splits.refuse_replacements()
+        self._schedule = Schedule(plan, self._releaser.pause)
+
+        self._announce(options.environment, stored)
+
+    @property
+    def record(self) -> ApplicationRecord:
+        return self._writer.record
+
+    @property
+    def plan(self) -> Plan:
+        return self._plan
+
+    def describe(self) -> None:
+        """Show what ``run`` would change."""
+        if self._fleet.is_removal:
+            survey = self._fleet.lead_survey
+            self._reporter.note(describe_removal(survey.source, survey.namespace))
+
+        for step in self._plan.steps:
+            report_intention(self._reporter, step)
+
+        lines = "The registry would change as follows:", *self._differences
+        self._reporter.note("\n".join(lines))
+
+    def run(self) -> bool:
+        """Deploy the release, and return True if it runs as its file says."""
+        self._writer.open()
+        try:
+            if not self._perform_steps():
+                return False
+            return self._finish_removal() if self._fleet.is_removal else self._finish()
+        finally:
+            with suppress(WaypostError):  # The registry also notices when the writes stop.
+                self._writer.close()
+
+    # Before the first change
+
+    def _announce(self, environment: str, stored: ApplicationRecord) -> None:
+        """Show what is unusual about this deploy."""
+        if environment:
+            survey = self._fleet.lead_survey
+            self._reporter.note(f"This is {survey.source}, in the namespace {survey.namespace}.")
+
+        for warning in self._plan.warnings:
+            self._reporter.warning(warning)
+
+        record = self._plan.record
+        if stored.id not in ("", record.id):
+            self._reporter.note("The registry has another cluster's record, which is replaced.")
+        elif record.deploy > stored.deploy:
+            self._reporter.note(
+                "The registry's record is out of date, so a machine's copy replaces it."
+            )
+        if self._plan.attempt.is_rollback:
+            self._reporter.note(
+                "This is an earlier release, so the callers switch first, without a canary."
+            )
+
+    # The steps
+
+    def _perform_steps(self) -> bool:
+        """Return True if all steps succeed. Otherwise, return to the accepted versions."""
+        canaries = [step.name for step in self._plan.steps if step.is_canary]
+        self._fleet.lead.prepare_registry(canaries)
+
+        try:
+            self._begin()
+            if self._fleet.is_removal:
+                self._await_unrecorded_runs()
+            self._schedule.run(self._releaser.perform)
+        except Failed as failure:
+            step = self._schedule.current
+            assert step is not None
+            self._after_failed_version(step, failure)
+            return False
+        except WaypostError as error:
+            self._show_error(error)
+            self._withdraw(self._schedule.current)
+            return False
+        return True
+
+    def _begin(self) -> None:
+        """Let each machine undo an interrupted deploy, and tell it which programs keep running."""
+        # A machine keeps the file hashes of deleted folders only for the last few releases in this
+        # list. The accepted releases matter most, so they go last, in their original order.
+        releases = sorted(self._writer.record.releases, key=lambda release: release.is_accepted)
+
+        version_key = self._fleet.lead_survey.version_key
+        for name, machine in self._fleet.machines.items():
+            beginning = Beginning(
+                deploy=self._writer.number,
+                record_id=self._writer.record.id,
+                version_key=version_key if name in self._fleet.trusted else "",
+                is_copy=name in self._fleet.copies,
+                revision=self._plan.attempt.release.revision,
+                staying=tuple(
+                    step.name for step in self._plan.steps if name in step.running_old_version
+                ),
+                kept=tuple(step.name for step in self._plan.steps if step.keeps_version(name)),
+                stale_tokens=stale_tokens(self._fleet, self._plan.record, name),
+                folders=tuple(release.folder for release in releases),
+            )
+            for program, cause in machine.begin(beginning).items():
+                self._releaser.restarts.setdefault(program, []).append(f"It {cause} on {name}.")
+
+        # An interrupted deploy may have failed to record some versions that the machines run.
+        self._writer.place_running_versions()
+
+    def _await_unrecorded_runs(self) -> None:
+        """Wait for the jobs that an interrupted deploy has started.
+
+        A removal may have no step for such a job, because no machine has accepted it.
+        """
+        for survey in self._fleet.surveys.values():
+            for name in survey.unrecorded_runs:
+                self._schedule.wait_for(self._releaser.await_runs(name))
+
+    # After the last step
+
+    def _finish(self) -> bool:
+        """Accept the release, and return True if everything is as its file says."""
+        try:
+            self._writer.complete(self._shipping)
+            self._end_absent_machines()
+            are_healthy = self._schedule.wait_for(self._releaser.check_doubtful())
+            do_calls_work = self._schedule.wait_for(self._releaser.calls.check_accepted())
+            have_stayed_up = self._releaser.check_started()
+            is_applied = self._apply_file()
+            if skipped := lost_machines.stranded(self._fleet):
+                self._reporter.warning(
+                    f"The release runs without {listed(skipped)}. Deploy again with the lost "
+                    "machine, or with other 'machines'."
+                )
+                return False
+            return is_applied and are_healthy and do_calls_work and have_stayed_up
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The release runs, but its file is not applied. {error.message}"
+            )
+            return False
+
+    def _finish_removal(self) -> bool:
+        """Record the application's end, and return True if nothing of it remains in force."""
+        source = self._plan.record.source
+        try:
+            self._writer.complete(self._shipping)
+            self._end_absent_machines()
+            for machine in self._fleet.machines.values():
+                machine.remove_remains()
+            self._fleet.lead.clear_registry(self._anyway)
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The removal of {source} is not complete. {error.message} Then run the command "
+                "again."
+            )
+            return False
+
+        kept = "volumes and users" if self._shipping else "volumes, users and releases"
+        self._reporter.note(f"{source} is removed. Its data, {kept} stay.")
+        return True
+
+    def _end_absent_machines(self) -> None:
+        """End the tokens on the machines that are left out, once their programs have drained."""
+        programs = self._writer.record.programs
+        retired = [name for name, program in programs.items() if program.retired]
+        if not retired:
+            return
+
+        if late := self._schedule.wait_for(self._releaser.await_left_out_machines(retired)):
+            self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
+        self._writer.end_tokens(retired)
+
+    def _apply_file(self) -> bool:
+        """Apply the exact file, and return True if all of it is in force."""
+        outcome = self._fleet.lead.finish_registry(self._reported_job_versions())
+        for warning in outcome.warnings:
+            self._reporter.warning(warning)
+
+        folders = list[str]()
+        for machine in self._fleet.machines.values():
+            folders += machine.folders()
+        folders = [folder for folder in folders if not is_shipped(folder)]  # The user owns these.
+        if folders or not self._shipping:
+            self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
+
+        if outcome.unenforced:
+            self._reporter.warning(
+                f"The release runs, but mutual TLS is not enforced. {outcome.unenforced} Then run "
+                "the command again."
+            )
+        return not outcome.unenforced
+
+    def _reported_job_versions(self) -> dict[str, list[str]]:
+        """Return, for each job, the versions whose failed runs the registry should still report.
+
+        The registry shows a failed run to the operator. After a deploy, it should forget failures
+        that the new release has made irrelevant.
+        """
+        jobs = dict[str, list[str]]()
+        for step in self._plan.steps:
+            if step.kind != "job" or step.spec is None:  # A job without a spec is being removed.
+                continue
+
+            versions = set[str]()
+            # A one-time job has succeeded by now, even if the registry has missed its report.
+            if not step.runs_once:
+                versions.update(step.versions.values())
+            # The new version of a scheduled job may not have run yet, so the failures of earlier
+            # versions still count. After a rollback, they do not.
+            if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
+                versions.update(self._writer.record.programs[step.name].history)
+            jobs[step.name] = sorted(versions)
+        return jobs
+
+    # After a failure
+
+    def _after_failed_version(self, step: Step, failure: Failed) -> None:
+        """Explain why a step's new version has failed, and then withdraw."""
+        self._report_failure(step, failure)
+        self._abort_rollout(step, failure)
+        self._withdraw(step)
+
+        if failure.result == "rejected":
+            self._reporter.note("To deploy this release anyway, without canaries, add --now.")
+
+    def _withdraw(self, failed: Step | None) -> None:
+        """Return to the accepted versions on every machine that can still be reached.
+
+        ``failed`` is the step that was running, or None if no step had begun.
+        """
+        machines = self._fleet.machines.values()
+        done = self._releaser.done
+
+        # A step without batches changes no machine, so it has no version to judge.
+        unjudged = [step for step in self._schedule.ongoing if step.batches and step not in done]
+        for step in unjudged:
+            if step is not failed and not step.runs_once:  # A job's run continues.
+                report_step(self._reporter, step, "canceled", "It is removed without a verdict.")
+
+        for step in unjudged:
+            self._attempt(partial(self._releaser.splits.share_among, step, step.old_versions))
+        self._schedule.wait_for(self._releaser.end_trials())
+        results = [self._attempt(machine.withdraw) for machine in machines]
+        is_complete = all(results)
+
+        # A machine that could not withdraw may still run a new version. That version needs its
+        # grants and its canary, so the registry is restored only if all machines have withdrawn.
+        if is_complete:
+            for step in unjudged:
+                self._attempt(partial(self._cancel_rollout, step))
+            for step in self._plan.steps:
+                self._attempt(partial(self._resume, step))
+            self._attempt(lambda: self._fleet.lead.restore_registry([step.name for step in done]))
+
+        log = self._context.logs_command(failed.name) if failed else ""
+        suspended = self._releaser.suspended
+        sentences = describe_withdrawal(failed, done, suspended, log, is_complete=is_complete)
+        self._reporter.note(" ".join(sentences))
+
+        if failed is not None:
+            self._warn_if_stopped(failed)
+
+    def _report_failure(self, step: Step, failure: Failed) -> None:
+        """Show the failure, with the program's last output and hints about likely causes."""
+        self._reporter.result(step.name, failure.version, failure.result, failure.why)
+        if failure.is_explained or not failure.machine:
+            return
+
+        with suppress(WaypostError):
+            lines = self._fleet.machines[failure.machine].last_output(step.name)
+            if lines:
+                self._reporter.note("\n    ".join(("Its last output was:", *lines)))
+            if any(_READ_ONLY.search(line) for line in lines):
+                self._reporter.note(
+                    "The release is read-only. Name the folders to which the program writes in "
+                    'its table, as in volumes = ["storage"] or temporary = ["tmp", "log"].'
+                )
+
+        unused = self._fleet.surveys[failure.machine].unused_variables
+        if unused:
+            self._reporter.note(
+                f"No program gets these variables of {self._fleet.env_file}, because no table "
+                f"names them under env: {', '.join(unused)}."
+            )
+
+    def _abort_rollout(self, step: Step, failure: Failed) -> None:
+        """Tell the registry about a failure that only a machine has seen."""
+        if step.kind == "service" and failure.machine:
+            self._attempt(lambda: self._fleet.lead.abort(step.name, failure.version))
+
+    def _warn_if_stopped(self, failed: Step) -> None:
+        """Warn if a program with data has left its old machines, and has no new one."""
+        recorded = self._writer.record.programs.get(failed.name)
+        if recorded and recorded.data and not recorded.machines:
+            self._reporter.warning(
+                f"{failed.name} stays stopped, so that it cannot run on two machines. Deploy "
+                "again to start it."
+            )
+
+    def _cancel_rollout(self, step: Step) -> None:
+        """Cancel the canaries of a service's new versions, so that the next deploy judges them."""
+        if step.kind != "service":
+            return
+
+        for version in sorted(set(step.versions.values()) - step.old_versions):
+            self._fleet.lead.cancel(step.name, version)
+
+    def _resume(self, step: Step) -> None:
+        """Run a program with data on its old machines again, unless it has left them."""
+        has_removal_begun = step.name in self._releaser.removed
+        if has_removal_begun:
+            return
+
+        for machine in step.leaving:  # The machines from which the step would remove the program.
+            was_stopped_by_earlier_deploy = machine in step.superseded
+            if step.old[machine].has_data and not was_stopped_by_earlier_deploy:
+                self._fleet.machines[machine].resume([step.name])
+                self._writer.place_again(step, machine)
+
+    def _attempt(self, action: Callable[[], None]) -> bool:
+        """Return True if an action succeeds. Otherwise, show its error."""
+        try:
+            action()
+        except WaypostError as error:
+            self._show_error(error)
+            return False
+        return True
+
+    def _show_error(self, error: WaypostError) -> None:
+        """Show each error once, because every request to a lost machine raises the same one."""
+        if error.message not in self._shown_errors:
+            self._shown_errors.add(error.message)
+            self._reporter.warning(error.message)
+
+
+def _is_rollback(plan: Plan, options: DeployOptions) -> bool:
+    return plan.attempt.is_rollback or bool(options.shipping and options.shipping.is_rollback)
+
+
+def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
+    """Return the plan, or raise an error if a safeguard forbids it."""
+    if options.is_removal:
+        safeguards.check_removal(fleet, record)
+    elif not (options.is_same_application or options.shipping):
+        safeguards.check_location(record, fleet.lead_survey.folder)
+    if options.restarted:
+        safeguards.check_restart(fleet, record, options.restarted)
+
+    plan = make_plan(
+        fleet,
+        record,
+        options.leaves_data,
+        anyway=options.anyway,
+        skips_canaries=options.skips_canaries,
+        restarted=options.restarted,
+    )
+
+    if not _is_rollback(plan, options):
+        has_new_files = plan.attempt.is_changed or fleet.lead_survey.folder != record.current
+        has_new_variables = options.shipping and options.shipping.variables != record.variables
+        if has_new_files or has_new_variables:
+            safeguards.check_new_release(fleet)
+        if not (options.restarted and record.current):  # After a removal, it starts everything.
+            safeguards.check_firewalls(fleet)
+        if options.shipping is None or has_new_variables:
+            safeguards.check_skipped_jobs(fleet, plan)
+
+    # No other application may still call a service that this deploy removes.
+    removed = safeguards.removed_services(plan)
+    if removed and not options.anyway:
+        safeguards.check_callers(fleet.lead.foreign_callers(removed))
+    return plan
+
+
+def _check_registry(fleet: Fleet, plan: Plan, *, skips_canaries: bool) -> list[str]:
+    """Raise the registry's objections, or return the lines that describe its changes."""
+    rejected = dict[str, list[str]]()  # The new versions that were rejected before, by service.
+    without_mtls = list[str]()
+
+    for step in plan.steps:
+        if step.kind != "service" or not step.batches:
+            continue  # The step starts no new version of a service.
+
+        new_versions = {step.versions[name] for name in step.changing}
+        seen_rejections = plan.record.rejections.get(step.name, ())
+        rejected[step.name] = sorted(new_versions.intersection(seen_rejections))
+
+        surveys = [fleet.surveys[name] for name in step.changing]
+        if not all(survey.local[step.name].has_mtls for survey in surveys):
+            without_mtls.append(step.name)
+
+    if skips_canaries:
+        rejected = {}  # The user wants to try these versions again.
+    return fleet.lead.check_registry(rejected, without_mtls)

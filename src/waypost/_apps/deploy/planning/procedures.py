@@ -1,0 +1,722 @@
+"""Releases one program on all its machines, with one procedure for each kind of program.
+
+A deploy finishes one program on all machines, rather than one machine with all programs. Otherwise,
+a new caller would meet another machine's old callee, and a good release would be rejected.
+
+A procedure starts the trials, watches them, and accepts them. Each method that returns ``Waiting``
+yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
+
+The replicas on a step's ``unchanged`` machines are only checked. If they are unhealthy, the step is
+*doubtful*, and is checked again at the end of the deploy.
+"""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from waypost._apps.deploy.messages import BOOT_S, NOT_SERVING, STEADY_S, Trial, Verdict
+from waypost._apps.deploy.planning.call_checks import CallChecks
+from waypost._apps.deploy.planning.context import DeployContext
+from waypost._apps.deploy.planning.plan import listed
+from waypost._apps.deploy.planning.reporting import (
+    describe_run,
+    report_pause,
+    report_removal,
+    report_step,
+    report_unchanged,
+)
+from waypost._apps.deploy.planning.schedule import GATHER, Failed, Waiting
+from waypost._apps.deploy.planning.splits import Splits
+from waypost._apps.deploy.planning.step import Step
+from waypost._base.protocol.reports.traffic import REPORT_S
+from waypost.errors import Rejected, WaypostError
+
+_LAST_REPORTS_S: Final = REPORT_S + 1
+"""The time in which the last reports on a stopped version arrive, with a second for the network."""
+_WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
+"""The states of a verdict, other than "rejected", from the least to the most favorable."""
+
+_POLL_S: Final = 0.5
+"""The pause between two polls of a new version, which adds little to a start of several seconds."""
+
+type _Passed = tuple[Step, Sequence[Verdict]]
+"""A service's step, with the verdict on each of its batches."""
+
+
+class Releaser:
+    """Performs the steps of a plan.
+
+    Attributes:
+        done: The steps whose new version at least one machine has accepted.
+        suspended: The programs that were stopped on the machines that they leave.
+        removed: The programs whose removal from those machines has begun.
+        restarts: The sentences that say why the deploy has started a program's old version.
+    """
+
+    def __init__(self, context: DeployContext) -> None:
+        self._context = context
+        self._fleet = context.fleet
+        self._plan = context.plan
+        self._writer = context.writer
+        self._reporter = context.reporter
+        self._progress = context.progress
+        self._clock = context.clock
+        self._timeout_s = context.timeout_s
+
+        self.calls = CallChecks(context)
+        self.splits = Splits(context)
+        self.done = list[Step]()
+        self.suspended = set[str]()
+        self.removed = set[str]()
+        self.restarts = dict[str, list[str]]()
+
+        self._unannounced = list[tuple[Step, Sequence[str]]]()
+        """The trials that are about to begin, with their machines."""
+        self._polled = dict[str, dict[str, Trial]]()
+        """The trials on each machine, which one request has fetched for all steps of a turn."""
+        self._passed = dict[str, _Passed]()
+        """The services that have passed their trials, and wait for the rest of their wave."""
+        self._doubtful = list[Step]()
+        """The steps whose unchanged replicas were unhealthy, and get a second check at the end."""
+
+    def perform(self, step: Step) -> Waiting[None]:
+        """Bring a program into the state that the file describes, or raise ``Failed``."""
+        if step.is_removed:
+            self._remove_from_old_machines(step)
+            if step.kind == "job" and self._fleet.is_removal:
+                yield from self.await_runs(step.name)
+        elif step.kind == "service":
+            yield from self._release_service(step)
+        elif step.kind == "worker":
+            yield from self._release_worker(step)
+        elif step.runs_once:
+            yield from self._release_one_time_job(step)
+        else:
+            yield from self._release_scheduled_job(step)
+        self._accept_without_replicas(step)
+
+        # Wait until the old version has stopped. The new callers of later steps must not reach it,
+        # and it needs its token, which ``finish_step`` may revoke, for as long as it runs.
+        yield from self._await_drain(step.name, [*step.changing, *step.pausing, *step.leaving])
+
+        self._writer.finish_step(step)
+        report_pause(self._reporter, step)
+        report_removal(self._reporter, step)
+        if step.kind == "job":
+            self._report_ongoing_runs(step)
+
+    def pause(self) -> None:
+        """Sleep until the next poll, after telling the registry that the deploy still runs."""
+        self._polled.clear()
+        self._writer.refresh()
+        self._clock.sleep(_POLL_S)
+
+    def end_trials(self) -> Waiting[None]:
+        """Let all versions that are not accepted drain together, on the machines that respond."""
+        stopping = dict[str, list[str]]()
+        for name, machine in self._fleet.machines.items():
+            with suppress(WaypostError):  # The withdrawal that follows reports a lost machine.
+                for program in machine.end_trials():
+                    stopping.setdefault(program, []).append(name)
+
+        for program, machines in stopping.items():
+            with suppress(WaypostError):
+                yield from self._await_drain(program, machines)
+
+    def await_left_out_machines(self, names: Collection[str]) -> Waiting[list[str]]:
+        """Wait for some programs to stop on the machines that are left out.
+
+        Returns:
+            The machines on which any of them still runs after the timeout.
+        """
+        deadline_s = self._clock.now() + self._timeout_s
+
+        while late := self._still_running(names):
+            if self._clock.now() > deadline_s:
+                return late
+            self._progress.show(listed(late), "Its programs are stopping.")
+            yield None
+        return []
+
+    def await_runs(self, name: str) -> Waiting[None]:
+        """Return once a job runs nowhere, so that a removal can stop its callees."""
+        for host_name, machine in self._fleet.machines.items():
+            while runs := machine.ongoing_runs(name):
+                text = (
+                    f"Waiting for its run to end on {host_name}. To stop it, run "
+                    f"'systemctl stop {runs[0].unit}' there."
+                )
+                self._progress.show(f"{name} {runs[0].version}", text, "running")
+                yield None
+
+    def _still_running(self, names: Collection[str]) -> list[str]:
+        """Return the machines that are left out, and still run any of some programs."""
+        left_out = self._writer.stopping  # Those that were still running when the deploy began.
+        if not left_out:
+            return []
+
+        alive = self._fleet.lead.read_record().alive
+        stopping = sorted(left_out & alive.keys())
+        return [machine for machine in stopping if not set(names).isdisjoint(alive[machine])]
+
+    # The four kinds of program
+
+    def _release_service(self, step: Step) -> Waiting[None]:
+        """Start the new version beside the old one, and let the registry judge it."""
+        self.splits.end_if_replaced(step)
+        earlier_calls = self.calls.before_stop(step)
+        if step.has_data:
+            yield from self._stop_on_old_machines(step)
+
+        if step.is_canary and step.starts_replicas and step.old_versions:
+            # Without a healthy old version, the registry would skip the canary.
+            yield from self._await_old_version(step)
+
+        verdicts = list[Verdict]()
+        started_s = dict[str, float]()
+        for batch in step.batches:
+            version = step.versions[batch[0]]
+            if version not in started_s:
+                yield from self._forget_attempt(step, version)
+                started_s[version] = self._clock.now()
+
+            instance_ids = yield from self._start(step, batch)
+            verdict = yield from self._await_verdict(step, version, instance_ids)
+            verdicts.append(verdict)
+            self.splits.share_among(step, {*step.old_versions, version})
+
+            # An operator who promotes a canary has overruled its calls.
+            if not (step.is_canary and verdict.phase in ("passed", "promoted")):
+                yield from self.calls.judge(step, batch[0], started_s[version], earlier_calls)
+
+        if step.changing:
+            self._passed[step.name] = step, verdicts
+            yield GATHER
+            if step.name in self._passed:  # The first step to continue accepts the whole wave.
+                self._accept_services(self._take_wave(step))
+        else:
+            self._accept_services([(step, verdicts)])
+        self.splits.share_among(step, set(step.versions.values()))
+        yield from self._check_unchanged(step)
+
+    def _take_wave(self, first: Step) -> list[_Passed]:
+        """Return the services to accept now. One that has crashed fails in its own turn."""
+        self._require_no_crash(first)
+        others = [step for step, _ in self._passed.values() if step is not first]
+        wave = first, *self._without_crash(others)
+        return [self._passed.pop(step.name) for step in wave]
+
+    def _accept_services(self, wave: Sequence[_Passed]) -> None:
+        """Accept some services on all their machines, and report them.
+
+        This never yields, so another step cannot fail while only some of the machines have accepted
+        a version.
+        """
+        steps = [step for step, _ in wave]
+        for step in steps:
+            if step.has_data:  # Remove it first, so that an interruption cannot leave it twice.
+                self._remove_from_old_machines(step)
+
+        self._accept_everywhere(steps)
+
+        for step, verdicts in wave:
+            if not step.has_data:  # Remove it last, so that an interruption leaves it somewhere.
+                self._remove_from_old_machines(step)
+            self._report_service(step, verdicts)
+
+    def _report_service(self, step: Step, verdicts: Sequence[Verdict]) -> None:
+        """Say how a service's new version was accepted, if it has one."""
+        if not step.is_canary:
+            verdicts = [_without_earlier_rollout(verdict) for verdict in verdicts]
+
+        passed = [verdict for verdict in verdicts if verdict.phase == "passed"]
+        if passed:
+            report_step(self._reporter, step, "accepted", passed[0].why)
+        elif step.is_restart:
+            report_step(self._reporter, step, "restarted", self.calls.counted(step))
+        elif verdicts:
+            reasons = f"{step.why_no_canary} {verdicts[0].why}".strip()
+            why = reasons or "No old version was running to compare it with."
+            why = f"{why} {self.calls.counted(step)}".strip()
+            report_step(self._reporter, step, "running, not judged", why)
+
+    def _release_worker(self, step: Step) -> Waiting[None]:
+        """Start the new version beside the old one, and accept it if it stays up."""
+        yield from self._stop_on_old_machines(step)
+
+        for batch in step.batches:
+            yield from self._start(step, batch)
+            yield from self._await_uptime(step, batch)
+        self._require_no_crash(step)
+
+        # Remove it first, so that an interruption cannot leave it on its old and its new machines.
+        self._remove_from_old_machines(step)
+        self._accept_everywhere([step])
+
+        if step.starts_replicas:
+            why = f"It has stayed up for {STEADY_S:g} s."
+            result = "restarted" if step.is_restart else "running, not judged"
+            report_step(self._reporter, step, result, why)
+        yield from self._check_unchanged(step)
+
+    def _release_scheduled_job(self, step: Step) -> Waiting[None]:
+        """Replace the timers. No run takes place, so nothing can be judged."""
+        yield from self._stop_on_old_machines(step)
+
+        for batch in step.batches:
+            yield from self._start(step, batch)
+
+        # Remove it first, so that an interruption cannot leave it on its old and its new machines.
+        self._remove_from_old_machines(step)
+        self._accept_everywhere([step])
+
+        if step.starts_replicas:
+            report_step(self._reporter, step, "scheduled")
+        yield from self._check_unchanged(step)
+
+    def _release_one_time_job(self, step: Step) -> Waiting[None]:
+        """Run the job to its end, on one machine after another."""
+        if step.has_data:
+            yield from self._stop_on_old_machines(step)
+
+        for machine in step.changing:
+            yield from self._start(step, [machine])
+            yield from self._await_success(step, machine)
+            self._accept([step], machine)  # A run cannot be undone, so it counts at once.
+
+        self._remove_from_old_machines(step)
+
+        if step.starts_replicas:
+            report_step(self._reporter, step, "done")
+        else:
+            report_unchanged(self._reporter, step)
+
+    def _report_ongoing_runs(self, step: Step) -> None:
+        """Name the runs of a job that the deploy neither waits for nor interrupts."""
+        for machine in sorted({*step.old, *step.versions}):
+            for run in self._fleet.machines[machine].ongoing_runs(step.name):
+                self._reporter.warning(describe_run(step, machine, run))
+
+    # Changing the machines
+
+    def _start(self, step: Step, batch: Sequence[str]) -> Waiting[dict[str, list[str]]]:
+        """Start the trial of a version, and return the ids of its instances on each machine."""
+        if not step.runs_once:
+            self._unannounced.append((step, batch))
+            yield GATHER  # The first step to continue records the trials of the whole wave.
+            self._writer.announce_trials(self._unannounced)
+            self._unannounced.clear()
+
+        instance_ids = dict[str, list[str]]()
+        for machine in batch:
+            self._resume_if_superseded(step, machine)
+            self._fleet.machines[machine].prepare(step.name, step.versions[machine], step.job_key)
+            instance_ids[machine] = self._context.instance_ids(step, machine)
+
+        if not step.runs_once:  # A withdrawal relies on a prepared job having started.
+            yield GATHER  # The first step to continue starts the trials of the whole wave.
+        for machine in batch:
+            self._fleet.machines[machine].start()
+
+        self._progress.reset(f"{step.name} {step.versions[batch[0]]}")
+        return instance_ids
+
+    def _accept_everywhere(self, steps: Sequence[Step]) -> None:
+        for machine in dict.fromkeys(name for step in steps for name in step.changing):
+            self._accept([step for step in steps if machine in step.changing], machine)
+
+        for step in steps:
+            for machine in step.unchanged:
+                self._resume_if_superseded(step, machine)
+
+    def _accept_without_replicas(self, step: Step) -> None:
+        """Install the wanted version where the program is paused, which stops the old replicas."""
+        self._writer.announce_trials([(step, step.pausing)])
+        for machine in step.pausing:
+            self._fleet.machines[machine].prepare(step.name, step.versions[machine], step.job_key)
+            self._fleet.machines[machine].start()
+            self._accept([step], machine)
+
+    def _resume_if_superseded(self, step: Step, machine: str) -> None:
+        """Start an installed version again that an earlier deploy has stopped on a machine.
+
+        Nothing happens unless this release wants exactly that version there.
+        """
+        if machine in step.superseded and step.keeps_version(machine):
+            self._fleet.machines[machine].resume([step.name])
+            self._writer.accept([step], machine, {step.name: step.old[machine]})
+
+            restarts = self.restarts.setdefault(step.name, [])
+            restarts.append(f"An earlier deploy had stopped it on {machine}.")
+
+    def _accept(self, steps: Sequence[Step], machine: str) -> None:
+        # They count from now on, because a machine that is lost may still have accepted them.
+        added = [step for step in steps if step not in self.done]
+        self.done.extend(added)
+
+        try:
+            versions = self._fleet.machines[machine].accept([step.name for step in steps])
+        except Rejected:
+            accepted = self._fleet.machines[machine].accepted()
+            for step in added:
+                current = accepted.get(step.name)
+                is_new = current is not None and current.version == step.versions[machine]
+                if not is_new and not step.runs_once:  # A job has run in any case.
+                    self.done.remove(step)
+            raise
+        self._writer.accept(steps, machine, versions)
+
+    def _stop_on_old_machines(self, step: Step) -> Waiting[None]:
+        """Stop a program that must not run beside its successor on another machine."""
+        for machine in step.leaving:
+            self.suspended.add(step.name)
+            self._fleet.machines[machine].suspend(step.name)
+        yield from self._await_drain(step.name, step.leaving)
+
+        if step.has_data:
+            # Forbid it there in the record too, so that it stays stopped even after a boot.
+            self._writer.retire_old_machines(step)
+            yield from self._stop_on_left_out_machines(step)
+
+    def _stop_on_left_out_machines(self, step: Step) -> Waiting[None]:
+        """Wait for a program with data to stop on the machines that are left out, or fail.
+
+        The deploy cannot reach those machines. The program stops there by itself when it sees the
+        record, and must have done so before it starts anywhere else.
+        """
+        will_start = step.starts_replicas or bool(step.superseded)
+        may_run_elsewhere = bool(self._writer.stopping)
+        if not (will_start and may_run_elsewhere):
+            return
+
+        late = yield from self.await_left_out_machines([step.name])
+        self._writer.end_tokens([step.name])  # This also cuts off a program that has not stopped.
+        if late:
+            why = (
+                f"It has not stopped on {listed(late)} within {self._timeout_s:g} s (--timeout), "
+                "so its token there has ended. Make sure that it has stopped, and deploy again."
+            )
+            raise Failed("failed", why, listed(step.versions.values()))
+
+    def _remove_from_old_machines(self, step: Step) -> None:
+        for machine in step.leaving:
+            self.removed.add(step.name)
+            self._fleet.machines[machine].remove(step.name)
+
+    def _await_drain(self, name: str, machines: Iterable[str]) -> Waiting[None]:
+        """Return once the replicas that some machines have begun to stop have ended."""
+        began_s = self._clock.now()
+
+        for machine in machines:
+            while versions := self._fleet.machines[machine].finish_stop(name):
+                elapsed_s = self._clock.now() - began_s
+                text = f"Waiting for it to stop on {machine} ({elapsed_s:.0f} s)."
+                self._progress.show(f"{name} {listed(versions)}", text)
+                yield None
+
+    # Watching the trials
+
+    def _await_old_version(self, step: Step) -> Waiting[None]:
+        """Wait for a service's old version to become healthy, but only while it is starting.
+
+        An old version that stays unhealthy only causes a warning, because the new one may be the
+        fix.
+        """
+        machines = [name for name in step.old if name not in step.superseded]
+        version = min(step.old_versions)
+        subject = f"{step.name} {version}"
+        deadline_s = self._clock.now() + BOOT_S
+
+        while True:
+            any_instance = list[str]()
+            verdict = self._fleet.lead.verdict(step.name, version, any_instance)
+            if verdict.state not in ("unknown", "unhealthy"):
+                return
+
+            if self._clock.now() > deadline_s or not self._context.is_starting(step, machines):
+                self._reporter.warning(f"{subject} is not healthy. {verdict.why}")
+                return
+            self._progress.show(subject, verdict.why)
+            yield None
+
+    def _forget_attempt(self, step: Step, version: str) -> Waiting[None]:
+        """Keep the calls of an earlier attempt from counting against a version's new start."""
+        lead = self._fleet.lead
+        needs_new_canary = lead.forget_attempt(step.name, version, step.is_canary)
+        if not needs_new_canary:
+            return
+
+        text = "Waiting for the last reports on its earlier canary."
+        deadline_s = self._clock.now() + _LAST_REPORTS_S
+        while self._clock.now() < deadline_s:
+            self._progress.show(f"{step.name} {version}", text, "forgetting")
+            yield None
+
+        self._fleet.lead.restart_rollout(step.name, version)
+
+    def _await_verdict(
+        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
+    ) -> Waiting[Verdict]:
+        """Return the acceptance of a service's new instances, or raise ``Failed``.
+
+        The timeout limits only how long the instances are unhealthy or unknown without a break.
+        There is no deadline while they wait for their start, or while their canary runs.
+        """
+        subject = f"{step.name} {version}"
+        deadline_s: float | None = None
+
+        while True:
+            if "waiting" in self._trial_states(step, instance_ids, is_poll=True):
+                deadline_s = None
+                self._progress.show(subject, _waiting_text(step, instance_ids))
+                yield None
+                continue
+
+            machine, verdict = self._worst_verdict(step, version, instance_ids)
+            if verdict.state == "accepted":
+                return verdict
+
+            if verdict.state == "canary":
+                deadline_s = None
+            elif deadline_s is None:
+                # Start the timeout only now, because other steps may have run for a long time since
+                # the previous poll.
+                deadline_s = self._clock.now() + self._timeout_s
+            elif self._clock.now() > deadline_s:
+                why = f"It was not healthy on {machine} within {self._timeout_s:g} s (--timeout)."
+                raise Failed("failed", f"{why} {verdict.why}", version, machine)
+
+            text = verdict.why
+            if deadline_s is not None:
+                is_starting = text.endswith(NOT_SERVING)
+                state = "still starting" if is_starting else "not healthy yet"
+                left_s = deadline_s - self._clock.now()
+                wait = f"It is {state} on {machine}, and has {left_s:.0f} s left (--timeout)."
+                text = wait if is_starting else f"{wait} {text}"
+            self._progress.show(subject, text, verdict.phase)
+            yield None
+
+    def _worst_verdict(
+        self, step: Step, version: str, instance_ids: Mapping[str, list[str]]
+    ) -> tuple[str, Verdict]:
+        """Return the least favorable verdict with its machine, or raise ``Failed``."""
+        verdicts = dict[str, Verdict]()
+        for machine, ids in instance_ids.items():
+            verdict = self._fleet.lead.verdict(step.name, version, ids)
+            if verdict.state == "rejected":
+                self._writer.reject(step.name, version)
+                raise Failed("rejected", verdict.why, version)
+
+            has_chosen_host = self._fleet.surveys[machine].local[step.name].has_host
+            if verdict.loopback and self._fleet.is_spread and not has_chosen_host:
+                why = (
+                    f"It listens only on {verdict.loopback} on {machine}, where other machines "
+                    f'cannot reach it. Add mtls = "enforced" to [services.{step.name}], or let it '
+                    "listen on 0.0.0.0."
+                )
+                raise Failed("failed", why, version, machine)
+            verdicts[machine] = verdict
+
+        worst = min(verdicts, key=lambda machine: _WORST_FIRST.index(verdicts[machine].state))
+        return worst, verdicts[worst]
+
+    def _await_uptime(self, step: Step, batch: Sequence[str]) -> Waiting[None]:
+        """Return once a worker's new replicas have stayed up long enough, or raise ``Failed``."""
+        subject = f"{step.name} {step.versions[batch[0]]}"
+        up_since_s = self._clock.now()
+
+        while True:
+            if "waiting" in self._trial_states(step, batch):
+                up_since_s = self._clock.now()
+                self._progress.show(subject, _waiting_text(step, batch))
+            elif self._clock.now() >= up_since_s + STEADY_S:
+                return
+            else:
+                self._progress.show(subject, f"It is starting on {', '.join(batch)}.")
+            yield None
+
+    def _await_success(self, step: Step, machine: str) -> Waiting[None]:
+        """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
+        subject = f"{step.name} {step.versions[machine]}"
+
+        while self._trial_states(step, [machine]) != {"done"}:
+            text = f"It is running on {machine}."
+            if self._progress.is_due(subject):
+                text = self._progress_of_job(step, machine)
+            self._progress.show(subject, text)
+            yield None
+
+    def _progress_of_job(self, step: Step, machine: str) -> str:
+        """Describe a one-time job's run, or the earlier run behind which it waits."""
+        for run in self._fleet.machines[machine].ongoing_runs(step.name):
+            if run.version != step.versions[machine]:
+                return describe_run(step, machine, run)
+
+        last_line = self._fleet.machines[machine].last_output(step.name)[-1:]
+        return " ".join((f"It is running on {machine}.", *last_line))
+
+    def _require_no_crash(self, step: Step) -> None:
+        """Raise ``Failed`` if a new replica has ended, even one that has already passed."""
+        self._trial_states(step, step.changing)
+
+    def _without_crash(self, steps: Iterable[Step]) -> list[Step]:
+        """Return the steps whose new replicas have not ended, with one request to each machine."""
+        self._polled.clear()
+        return [
+            step
+            for step in steps
+            if all(self._poll(step, machine).state != "failed" for machine in step.changing)
+        ]
+
+    def _trial_states(
+        self, step: Step, machines: Iterable[str], *, is_poll: bool = False
+    ) -> set[str]:
+        """Return the states of the new replicas, or raise ``Failed`` if one has ended.
+
+        A poll may get the states from earlier in this turn, so it must not decide an acceptance.
+        """
+        states = set[str]()
+        for machine in machines:
+            if is_poll:
+                trial = self._poll(step, machine)
+            else:
+                trial = self._fleet.machines[machine].trial(step.name)
+
+            if trial.refusal:
+                why = f"Waypost cannot run it on {machine}. {trial.refusal}"
+                raise Failed("failed", why, step.versions[machine], machine, is_explained=True)
+            if trial.state == "failed":
+                why = f"It {trial.why} on {machine}."
+                raise Failed("failed", why, step.versions[machine], machine)
+            states.add(trial.state)
+        return states
+
+    def _poll(self, step: Step, machine: str) -> Trial:
+        if step.name not in self._polled.get(machine, ()):
+            self._polled[machine] = self._fleet.machines[machine].trials()
+        return self._polled[machine][step.name]
+
+    # Watching the accepted versions
+
+    def _check_unchanged(self, step: Step) -> Waiting[None]:
+        """Report the unchanged replicas if they are healthy, or leave them to ``check_doubtful``.
+
+        Unhealthy replicas are no failure yet, because a later step may repair a service that they
+        call. The deploy waits for them now only if a later step needs them, and they may recover.
+        """
+        if not step.unchanged:
+            return
+
+        if step.kind == "service" and self._is_needed_later(step) and self._may_recover(step):
+            obstacle = yield from self._await_unchanged(step, self._clock.now())
+        else:
+            obstacle = self._obstacle_of(step)
+
+        if obstacle:
+            self._doubtful.append(step)
+        else:
+            self._report_kept(step)
+
+    def check_doubtful(self) -> Waiting[bool]:
+        """Return True if the unchanged programs are healthy, now that the others are new."""
+        began_s = self._clock.now()
+
+        are_healthy = True
+        for step in self._doubtful:
+            obstacle = yield from self._await_unchanged(step, began_s)
+            if obstacle:
+                are_healthy = False
+                self._report_unhealthy(step, obstacle)
+            else:
+                self._report_kept(step)
+        return are_healthy
+
+    def check_started(self) -> bool:
+        """Return True if no replica that this deploy has started and accepted has crashed."""
+        steps = [step for step in self.done if step.kind != "job"]
+
+        crashes = dict[str, str]()
+        for machine in dict.fromkeys(name for step in steps for name in step.changing):
+            names = [step.name for step in steps if machine in step.changing]
+            for name, ending in self._fleet.machines[machine].crashes(names).items():
+                if ending:
+                    crashes.setdefault(name, f"It {ending} on {machine}")
+
+        for step in steps:
+            if crash := crashes.get(step.name):
+                why = f"{crash} after its successful start. Deploy a fix, or roll back."
+                self._report_unhealthy(step, why)
+        return not crashes
+
+    def _is_needed_later(self, step: Step) -> bool:
+        """Return True if a later step starts a program that depends on this one."""
+        later_steps = self._plan.steps[self._plan.steps.index(step) + 1 :]
+        return any(
+            later.starts_replicas and step.name in later.prerequisites for later in later_steps
+        )
+
+    def _may_recover(self, step: Step) -> bool:
+        """Return True if unhealthy replicas may still become healthy by themselves.
+
+        That is so if they are starting, or if this deploy has started the program or a
+        prerequisite.
+        """
+        started = {done.name for done in self.done}.union(self.restarts)
+        if not started.isdisjoint((step.name, *step.prerequisites)):
+            return True
+        return self._context.is_starting(step, step.unchanged)
+
+    def _await_unchanged(self, step: Step, since_s: float) -> Waiting[str]:
+        """Give the replicas that stay time to start. Return their last obstacle, or ""."""
+        # A program that this deploy has started again gets as much time as a new version.
+        patience_s = self._timeout_s if step.name in self.restarts else BOOT_S
+
+        while obstacle := self._obstacle_of(step):
+            if self._clock.now() > since_s + patience_s:
+                break
+            self._progress.show(f"{step.name} {listed(step.versions.values())}", obstacle)
+            yield None
+        return obstacle
+
+    def _obstacle_of(self, step: Step) -> str:
+        """Return the reason why the replicas that stay are not all running and healthy, or ""."""
+        for machine in step.unchanged:
+            if fault := self._fleet.machines[machine].fault(step.name):
+                return f"It {fault} on {machine}."
+
+            if step.kind == "service":
+                ids = self._context.instance_ids(step, machine)
+                verdict = self._fleet.lead.verdict(step.name, step.versions[machine], ids)
+                if verdict.state == "rejected":
+                    return f"Its version gets no calls. See 'waypost describe {step.service}'."
+                if verdict.state in ("unknown", "unhealthy"):
+                    return verdict.why
+        return ""
+
+    def _report_kept(self, step: Step) -> None:
+        """Report that a program keeps its version, unless the step has changed some machine."""
+        if step.starts_replicas:
+            return
+
+        if step.name in self.restarts:
+            report_step(self._reporter, step, "restarted", " ".join(self.restarts[step.name]))
+        else:
+            report_unchanged(self._reporter, step)
+
+    def _report_unhealthy(self, step: Step, why: str) -> None:
+        log = self._context.logs_command(step.name)
+        report_step(self._reporter, step, "not healthy", f"{why} Log: {log}")
+
+
+def _waiting_text(step: Step, machines: Iterable[str]) -> str:
+    if step.stops_first:
+        return f"It starts on {', '.join(machines)} once the old version has stopped."
+    return f"It is starting on {', '.join(machines)}."
+
+
+def _without_earlier_rollout(verdict: Verdict) -> Verdict:
+    """Drop the details of a rollout from the verdict on a version that had no canary this time.
+
+    If such a verdict has a phase, it describes the rollout of an earlier deploy.
+    """
+    return Verdict(verdict.state) if verdict.phase else verdict

@@ -1,0 +1,147 @@
+"""Tells whether a browser's request without the page cookie comes from a page of this service.
+
+Such a page was loaded before the release or from a cache, so only the old version fits it. If
+another service has served the page, however, this one is the page's API, and its canary needs a
+share of those requests to be judged. It is therefore not enough that a service serves some page,
+such as an admin page. The evidence must concern the request's own page. From the strongest:
+
+1. The request is of a kind that a page sends only to its own server. This needs no memory, so it
+   also works in a proxy that has just started, and behind a cache that serves every page.
+2. The ``Referer`` is in a *section*, the first segment of a path, in which the service has pages.
+3. The service has the home page, and its new pages make requests to the same section. A gateway
+   that strips a prefix makes an API's admin page look like that too, so each page load vouches for
+   only a few requests.
+
+A request with the cookie may also come from another version's page, because all tabs of a browser
+share one cookie. The proxy therefore remembers which version has accepted or lacked a form's URL.
+
+The proxy learns only while several versions get calls, so that other calls pay nothing for it.
+"""
+
+from typing import Final
+
+from waypost._base.net.http.stream import Request
+
+_FRAMEWORK_HEADERS: Final = frozenset((
+    b"next-action", b"rsc", b"x-nextjs-data", b"x-sveltekit-action", b"x-inertia",
+))  # fmt: skip
+"""The headers of the actions and the navigation data of Next.js, SvelteKit and Inertia."""
+_HOME: Final = b""
+_REQUESTS_PER_PAGE: Final = 20
+"""The number of requests for which one page load vouches."""
+_VOUCHED_MAX: Final = 10 * _REQUESTS_PER_PAGE
+_SECTIONS_MAX: Final = 256
+"""The number of sections that are remembered. Clients can invent any number of them."""
+_SECTION_BYTES_MAX: Final = 64
+_ACTIONS_MAX: Final = 4_096
+
+
+class OwnPages:
+    """What one proxy has learned about the pages of a service."""
+
+    def __init__(self) -> None:
+        self._with_pages: dict[bytes, None] = {}
+        """The sections in which the service has pages, as an ordered set with the latest last."""
+        self._requested: dict[bytes, None] = {}
+        """The sections to which those pages make requests."""
+        self._has_home_page = False
+        self._vouched = 0
+        self._has_action: dict[tuple[str, int], bool] = {}
+        """Whether a version has accepted or lacked an action the last time, the latest last."""
+
+    def note_page(self, request: Request) -> None:
+        """Record that the service has responded to a request with a page."""
+        self._vouched = min(self._vouched + _REQUESTS_PER_PAGE, _VOUCHED_MAX)
+        section = _section_of(request.target)
+        if section == _HOME:
+            self._has_home_page = True
+        else:
+            _remember(self._with_pages, section)
+
+    def note_page_data(self, request: Request) -> None:
+        """Record that the service has rendered a part of the page that has made a request."""
+        if referer := request.by_name.get(b"referer"):
+            _remember(self._with_pages, _section_of(_path_of(referer)))
+
+    def note_request(self, request: Request) -> None:
+        """Record a request that has the cookie of one of the service's pages."""
+        _remember(self._requested, _section_of(request.target))
+
+    def note_action(self, request: Request, version: str, *, exists: bool) -> None:
+        """Record that a version has accepted or lacked a request that must not be repeated."""
+        key = version, _action_of(request)
+        self._has_action.pop(key, None)
+        self._has_action[key] = exists
+        if len(self._has_action) > _ACTIONS_MAX:
+            del self._has_action[next(iter(self._has_action))]
+
+    def version_for_action(self, request: Request, usual: str, versions: frozenset[str]) -> str:
+        """Return ``usual``, unless it has lacked such a request and another has accepted one."""
+        action = _action_of(request)
+        if self._has_action.get((usual, action), True):
+            return usual
+        return next((other for other in versions if self._has_action.get((other, action))), usual)
+
+    def claim(self, request: Request) -> bool:
+        """Return True if a request without the cookie comes from one of the service's pages."""
+        fields = request.by_name
+        if not is_same_origin(request):
+            return False
+        is_form = fields.get(b"sec-fetch-dest") == b"document"
+        if is_form or not _FRAMEWORK_HEADERS.isdisjoint(fields):
+            return True
+
+        if referer := fields.get(b"referer"):
+            page = _path_of(referer)
+            # Some referrer policies reduce every page's path to "/".
+            is_to_own_url = page != b"/" and page == request.target.partition(b"?")[0]
+            if is_to_own_url or _section_of(page) in self._with_pages:
+                return True
+
+        is_usual = self._has_home_page and _section_of(request.target) in self._requested
+        if is_usual and self._vouched:
+            self._vouched -= 1
+            return True
+        return False
+
+
+def is_same_origin(request: Request) -> bool:
+    """Return True if a browser has sent a request to the origin of the page that makes it."""
+    fields = request.by_name
+    if (site := fields.get(b"sec-fetch-site")) is not None:
+        return site == b"same-origin"
+
+    # Over plain HTTP, a script's request to another origin still has an ``Origin``.
+    if not fields.get(b"user-agent", b"").startswith(b"Mozilla/"):
+        return False
+    if not _FRAMEWORK_HEADERS.isdisjoint(fields):  # A gateway may have replaced the ``Host``.
+        return True
+    origin = fields.get(b"origin")
+    if origin is None:
+        return b"referer" in fields
+
+    page_host = origin.partition(b"://")[2].lower()
+    forwarded = fields.get(b"x-forwarded-host", b"").partition(b",")[0]
+    host = (forwarded or request.authority or b"").strip().lower()
+    return host in (page_host, page_host.rpartition(b":")[0] or page_host)  # nginx drops the port.
+
+
+def _action_of(request: Request) -> int:
+    """Identify an action by a hash, because a URL may be long. Next.js names it in a header."""
+    return hash((request.method, request.target, request.by_name.get(b"next-action")))
+
+
+def _path_of(url: bytes) -> bytes:
+    without_query = url.partition(b"?")[0]
+    return b"/" + without_query.partition(b"://")[2].partition(b"/")[2]
+
+
+def _section_of(path: bytes) -> bytes:
+    return path[1 : 1 + _SECTION_BYTES_MAX].partition(b"?")[0].partition(b"/")[0]
+
+
+def _remember(sections: dict[bytes, None], section: bytes) -> None:
+    sections.pop(section, None)
+    sections[section] = None
+    if len(sections) > _SECTIONS_MAX:
+        del sections[next(iter(sections))]

@@ -1,0 +1,290 @@
+"""The record of a deployed application, which says what should run where.
+
+Each deploy has a higher number than all earlier ones. It puts the application's files into a
+release folder on each machine, runs the programs from there as systemd units, and writes the
+record.
+
+The registry only stores the record, and starts nothing. A deployed program regularly asks the
+nodes whether a later deploy has replaced it, and stops if so (see ``supersession_of``).
+
+Several fields hold the number of a deploy. Each names the latest deploy that has done something:
+
+    ApplicationRecord.deploy      begun
+    ApplicationRecord.completed   succeeded
+    RecordedProgram.deploy        changed the program's version or its machines
+    Placement.deploy              confirmed the program's version on one machine
+    Confirmation.deploy           the same, according to the machine's own file
+
+The structs are encoded by field name, because machines store them as JSON and a program can run an
+older build than the nodes. A record holds no secret. It refers to a machine by its short host name
+(see ``short_name``), and to a program by a name such as ``api``, which is the same whichever
+``--namespace`` the application is deployed to.
+"""
+
+import re
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from waypost._base.protocol.versioned import since
+from waypost._base.protocol.versions import V1, V2
+from waypost.model import ServiceName
+
+RECORD_BYTES_MAX: Final = 512 << 10
+"""The maximum size of a record, which fits 30 programs on 50 machines with their histories."""
+APPLICATIONS_MAX: Final = 256
+"""The maximum number of records, which together stay below 128 MiB."""
+MACHINE_REPLICAS_MAX: Final = 50
+"""The maximum replicas of a program on one machine. Each needs 30 MB, so more suggest a mistake."""
+WRITE_INTERVAL_S: Final = 30.0
+"""How often a deploy writes its record while it waits, which shows that it is still running."""
+VERSION_DIGITS: Final = 6
+"""The hexadecimal digits that end a version. They are a hash of the program's definition."""
+_DEPLOYED_VERSION: Final = re.compile(rf".+-[0-9a-f]{{{VERSION_DIGITS}}}")
+
+Id = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,32}$")]
+"""The id of a machine or a record, where it comes from a machine that may be compromised."""
+
+
+class Placement(msgspec.Struct, frozen=True, kw_only=True):
+    """The version of a program that was deployed to one machine."""
+
+    version: str
+    folder: str
+    replicas: int
+    build: str
+    """The build of Waypost that the program's units run."""
+    deploy: int
+    """The number of the latest deploy that has confirmed this version for the machine."""
+    holder: str = ""
+    """The identity that obtained the program's token for the machine, or "" if an admin did."""
+    machine_id: Annotated[str, since(V2)] = ""
+    """The machine's id, by which a deploy recognizes it under another name, or "" if unknown."""
+    former_names: Annotated[tuple[str, ...], since(V2)] = ()
+    """The machine's earlier names, which its running replicas and its tokens may still have."""
+
+
+class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
+    """A program on all its machines."""
+
+    service: ServiceName
+    """The name under which the program is declared."""
+    kind: Literal["service", "worker", "job"]
+    is_scheduled: bool = False
+    machines: dict[str, Placement] = {}
+    """The machines on which the program should run."""
+    retired: dict[str, Placement] = {}
+    """The machines that may still have the program's units, but must not run them."""
+    deploy: int = 0
+    """The number of the latest deploy that has given the program a new version or moved it."""
+    data: tuple[str, ...] = ()
+    """The machines that have the program's data."""
+    history: tuple[str, ...] = ()
+    """The latest versions of the program that were accepted."""
+    relocations: int = 0
+    """How often a deploy has restarted the program because the files in its folder had changed.
+
+    To *relocate* a program is to start it again from the current release folder, on the same
+    machines. That needs a new version name. If the program sets its own version, this count goes
+    into the hash that ends the name. Other programs use ``RecordedRelease.revision`` there.
+    """
+    volumes: dict[str, tuple[str, ...]] = {}
+    """The paths of the program's volumes, by machine."""
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether the program has no replicas on any of its machines."""
+        return bool(self.machines) and not any(each.replicas for each in self.machines.values())
+
+    def current_name(self, machine: str) -> str:
+        """Return the name of a replica's machine, which may have been renamed since its start."""
+        if machine not in self.machines:
+            for name, placement in (self.retired | self.machines).items():
+                if machine in placement.former_names:
+                    return name
+        return machine
+
+
+class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
+    """A release folder that a deploy has tried to run, with or without success."""
+
+    folder: str
+    is_accepted: bool = False
+    """Whether a deploy of the folder has succeeded."""
+    revision: int = 0
+    """The edition of the folder's contents. It grows when a deploy finds the files changed."""
+    previous: Annotated[str, since(V2)] = ""
+    """The folder that was current when ``--from`` deployed this one, apart from rollbacks."""
+
+
+class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a deploy must know about the earlier ones."""
+
+    source: str
+    deploy: int = 0
+    """The number of the latest deploy that has begun. The numbers increase, with gaps."""
+    serial: int = 0
+    """How often that deploy has written the record, which lets the registry order its writes."""
+    is_deploying: bool = False
+    """Whether that deploy was still running. An interrupted deploy leaves it set."""
+    stop_ms: int = 0
+    """The longest time that a program may take to stop.
+
+    A deploy cannot write the record while it stops old programs, so it may be silent that long.
+    """
+    completed: int = 0
+    """The number of the latest deploy that has succeeded."""
+    current: str = ""
+    """The folder of that deploy, or "" if it has removed the application."""
+    unfinished: tuple[str, ...] = ()
+    """The folders of the deploys since then that have replaced some programs, but not all."""
+    releases: tuple[RecordedRelease, ...] = ()
+    """The latest folders. The accepted ones are in the order of their first acceptance."""
+    programs: dict[str, RecordedProgram] = {}
+    successes: dict[str, dict[str, tuple[str, ...]]] = {}
+    """The machines on which each one-time job has succeeded, as ``successes[job][key]``.
+
+    A job runs once for each key. The key is a text such as "version 3" if the job sets a version,
+    and otherwise the release folder. Example: ``{"migrate": {"version 3": ("m1",)}}``.
+    The deploy's ``job_rounds`` describes what a rollback or a removal adds.
+    """
+    rejections: dict[str, tuple[str, ...]] = {}
+    """The latest versions of each service whose rejection a deploy has seen."""
+    id: Annotated[str, since(V2)] = ""
+    """A random text that tells this record from another cluster's record of the same source."""
+    origin: Annotated[str, since(V2)] = ""
+    """The last part of the Git origin of the project that ``--from`` has deployed, or ""."""
+    variables: Annotated[str, since(V2)] = ""
+    """A keyed hash of the ``--env-file`` that is in force, or "" if none is."""
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether the latest deploy that has changed any program was a complete removal."""
+        return self.completed > 0 and not self.current and not self.unfinished
+
+
+class Departure(msgspec.Struct, frozen=True, kw_only=True):
+    """A program that was removed from a machine, or whose machine a deploy has left out."""
+
+    program: str
+    """The name of the program's identity."""
+    service: ServiceName
+    machine: str
+    holder: str
+    """The ``holder`` of the placement that has ended."""
+    is_left_out: Annotated[bool, since(V2)] = False
+    """Whether the machine is not in the deploy, in which case its certificates end too."""
+
+
+class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
+    """A record, and the registry's view of its programs."""
+
+    record: ApplicationRecord | None
+    alive: dict[str, tuple[str, ...]] = {}
+    """The record's programs that still renew their leases, on each machine that has any."""
+    cluster_version: int = V1
+    """The cluster version, which limits the fields of the next record."""
+    hosts: dict[str, dict[str, str]] = {}
+    """The address of a live instance of each service, as ``hosts[machine][program]``."""
+    is_full: bool = False
+    """Whether the registry has no record of the application, and no room for one."""
+
+
+class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
+    """A deploy's statement that a machine should run a version. The machine stores it in a file."""
+
+    source: str
+    program: str
+    machine: str
+    version: str
+    deploy: int
+    machine_id: Id = ""
+    """The id that the machine had then, or "" if it is unknown."""
+    record_id: Id = ""
+    """The ``id`` of the deploy's record, or "" if that had none."""
+
+
+Supersession = Literal["replaced", "moved", "left out"]
+"""The reason why a program must stop on its machine.
+
+- ``replaced``: the record has another version of the program on this machine, or has another
+  machine under its name.
+- ``left out``: the record no longer has the program on this machine, and a later deploy has
+  succeeded.
+- ``moved``: like ``left out``, but the later deploy is still running or has failed. It got far
+  enough to change the program's version or its machines.
+"""
+
+
+def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersession | None:
+    """Return the reason why a program must stop, or None if it may run.
+
+    ``own`` is the confirmation that the program's machine stores. Only a deploy with a higher
+    number than ``own.deploy`` stops the program. An outdated record, as on a node that has just
+    returned or after a restore, therefore never stops a program that a later deploy confirmed.
+    """
+    if _differ(record.id, own.record_id):
+        return None  # The registry has another cluster's backup.
+
+    program = record.programs.get(own.program)
+
+    if program is not None and own.machine in program.machines:
+        placement = program.machines[own.machine]
+        has_other_version = placement.version != own.version
+        is_replaced = has_other_version or _differ(placement.machine_id, own.machine_id)
+        if is_replaced and placement.deploy > own.deploy:
+            return "replaced"
+        return None
+
+    # The record does not have the program on this machine.
+    later_deploy_succeeded = record.completed > own.deploy
+    if later_deploy_succeeded:
+        return "left out"
+
+    later_deploy_changed_program = program is not None and program.deploy > own.deploy
+    if later_deploy_changed_program:
+        return "moved"
+    return None
+
+
+def _differ(first_id: str, second_id: str) -> bool:
+    """Return True if two ids are known, and are not the same."""
+    return bool(first_id and second_id) and first_id != second_id
+
+
+def instance_id_of(machine: str, version: str, number: int) -> str:
+    """Return the id of a service's replica. The numbers begin at 1."""
+    return f"{machine}-{version}-{number}"
+
+
+def machine_of_instance(instance_id: str, version: str) -> str:
+    """Return the machine of a service's replica, or "" if no deploy has started the instance."""
+    name, _, number = instance_id.rpartition("-")
+    if is_deployed_version(version) and number.isdecimal() and name.endswith(f"-{version}"):
+        return name.removesuffix(f"-{version}")
+    return ""
+
+
+def is_deployed_version(version: str) -> bool:
+    """Return True if a version has the form of those that a deploy gives to its programs."""
+    return _DEPLOYED_VERSION.fullmatch(version) is not None
+
+
+def short_name(host: str) -> str:
+    """Return the name by which a file and a record refer to a machine."""
+    return host.partition(".")[0].lower()
+
+
+def source_in(source: str, environment: str) -> str:
+    """Return the name of an application in an environment, such as ``shop.staging``."""
+    return f"{source}.{environment}" if environment else source
+
+
+def environment_of(source: str) -> str:
+    """Return the ``--namespace`` with which an application is deployed, or "" for production."""
+    return source.partition(".")[2]
+
+
+def identity_of(service: str) -> str:
+    """Return the name of the identity of a program that is declared under a full name."""
+    return service.lower().replace("/", ".")
