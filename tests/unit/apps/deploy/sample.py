@@ -199,6 +199,14 @@ def _write_adopted(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, sample: Path) 
     _save(fleet, sample)
 
 
+def _write_rolled_back(fleet: Fleet, _: pytest.MonkeyPatch, sample: Path) -> None:
+    """Deploy r1 and r2 with a job that has no version, and return to r1."""
+    for name in "r1", "r2":
+        fleet.install(name, job("migrate") + service("api", after=["migrate"]))
+    assert fleet.deploy("r1"), fleet.output
+    _save(fleet, sample)
+
+
 def _write_shipped(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, sample: Path) -> None:
     """Ship the code a and b, and let the build of c be interrupted. Save during an ``exec``."""
     team = Team(fleet, monkeypatch)
@@ -243,4 +251,5 @@ def _write_sample(kind: str, write: Callable[[Fleet, pytest.MonkeyPatch, Path], 
 if __name__ == "__main__":
     _write_sample("deploy", _write_deployed)
     _write_sample("adopted", _write_adopted)
+    _write_sample("rolled-back", _write_rolled_back)
     _write_sample("shipped", _write_shipped)

@@ -76,7 +76,7 @@ def record_of(fleet: Fleet) -> ApplicationRecord:
     return record
 
 
-@pytest.mark.parametrize("kind", ["deploy", "adopted", "shipped"])
+@pytest.mark.parametrize("kind", ["deploy", "adopted", "rolled-back", "shipped"])
 def test_current_version_has_a_sample(kind: str) -> None:
     assert (SAMPLES / f"{kind}-{waypost.__version__}").exists()
 
@@ -212,6 +212,26 @@ def test_inheritance_has_the_history_of_format_1(
     assert inheritance.machines["api"] == ("m1", "m2")
     assert inheritance.rejections == {"api": ("r3-3fa9fc",)}
     assert inheritance.ended_ns > 0
+
+
+@pytest.mark.parametrize("path", sorted(SAMPLES.glob("rolled-back-*")), ids=lambda path: path.name)
+@pytest.mark.parametrize(("release", "runs_job"), [("r1", False), ("r2", True)])
+def test_job_runs_again_only_in_a_forward_deploy_after_the_stored_rollback(
+    path: Path, release: str, runs_job: bool, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sample.load(path, fleet, monkeypatch)
+    fleet.registry.record = record_of(fleet)
+    for host in fleet.hosts.values():
+        for mark in stored_programs(host.root):
+            name = mark.program
+            host.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
+            token = MachineState(host.root, "shop").token(name)
+            fleet.registry.tokens[name, host.name] = token.partition("@")[0]
+        host.boot()
+
+    assert fleet.deploy(release), fleet.output
+
+    assert any("migrate" in event for event in fleet.events) == runs_job
 
 
 # The files of --from

@@ -14,7 +14,7 @@ from tests.support.paths import SAMPLES
 from tests.support.release_sample import PARTS, token_of
 from tests.support.secured import bearer
 from waypost._base.protocol.access.holder_certificates import holder_key, holder_stamps
-from waypost._base.protocol.versions import V1, V2
+from waypost._base.protocol.versions import V1, V2, V3
 from waypost._server.cluster.data_directory import DirectoryIdentity
 from waypost._server.cluster.inspection import inspect_directory, inspect_snapshot
 from waypost._server.cluster.node_config import NodeConfig
@@ -109,10 +109,12 @@ async def test_node_serves_the_sample_years_later(
         assert (server.node.catalog.version == V1) == sample.name.startswith("1.0.")
 
 
-@pytest.mark.parametrize("sample", ["1.1.0.zip"], indirect=True)
-def test_new_registry_has_its_initial_cluster_version(sample: Path) -> None:
+@pytest.mark.parametrize(
+    ("sample", "version"), [("1.1.0.zip", V2), ("1.2.0.zip", V3)], indirect=["sample"]
+)
+def test_new_registry_has_its_initial_cluster_version(sample: Path, version: int) -> None:
     identity = (sample / "data/identity.json").read_bytes()
     current = msgspec.json.decode((sample / "etcd-current.json").read_bytes(), type=Current)
 
-    assert msgspec.json.decode(identity, type=DirectoryIdentity).initial_version == V2
-    assert (current.initial_version, current.has_log) == (V2, False)
+    assert msgspec.json.decode(identity, type=DirectoryIdentity).initial_version == version
+    assert (current.initial_version, current.has_log) == (version, False)
