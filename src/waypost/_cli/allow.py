@@ -50,6 +50,8 @@ MODES: Final = {
     "mixed": "mixed (nodes authenticate each other, but clients do not need a token yet)",
     "enforced": "enforced (every client needs a token)",
 }
+
+# The metavar and the help text for each field of `Grants` that lists names.
 _GRANT_OPTIONS: Final = {
     "calls": ("SERVICE", "Allow calling this service, which includes resolving it."),
     "register": (
@@ -72,7 +74,6 @@ _GRANT_OPTIONS: Final = {
     "agent": ("MACHINE", "Allow running 'waypost agent' for the machine with this name."),
     "nomad": ("MACHINE", "Allow removing the services that Nomad registered on this machine."),
 }
-"""The metavar and the help text for each field of ``Grants`` that lists names."""
 
 
 def grant_options(command: Callable[..., int | None]) -> Callable[..., int | None]:
@@ -140,14 +141,10 @@ _token_options = with_options(_token_file, output_option, _token_only)
 class _TokenOrigin(Enum):
     """Where the token of an identity comes from in ``waypost allow``."""
 
-    GENERATED = auto()
-    """The command has generated the token, so the user does not know it yet."""
-    SUPPLIED = auto()
-    """The user has passed the token with ``--token-file``."""
-    KEPT = auto()
-    """The identity already exists and keeps its tokens, which cannot be retrieved."""
-    NO_TOKEN = auto()
-    """The identity is a special one, such as "anyone", which has no token."""
+    GENERATED = auto()  # So the user does not know it yet.
+    SUPPLIED = auto()  # With --token-file.
+    KEPT = auto()  # The identity exists and keeps its tokens, which cannot be retrieved.
+    NO_TOKEN = auto()  # A special identity, such as "anyone".
 
 
 class _Delivery(msgspec.Struct, frozen=True):

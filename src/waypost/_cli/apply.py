@@ -50,8 +50,8 @@ from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
 
+# By a line's first character: added, removed or changed.
 _COLORS: Final = {"+": "green", "-": "red", "~": "yellow"}
-"""The color of a line of changes, by its first character: added, removed or changed."""
 
 _file_options: Final[Callable[[Callable[..., Any]], Callable[..., Any]]] = with_options(
     click.argument("path", type=click.Path(exists=True, path_type=Path)),

@@ -18,11 +18,8 @@ from waypost._cli.options import duration, json_option, server_option
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost.errors import Rejected
 
-_OWN_COLUMNS = ("what", "refused")
-"""The fields of an event that are left out of the column DETAILS."""
-
-_REVISIONS_SHOWN = 8
-"""The number of differing revisions that fit into a row of the table."""
+_OWN_COLUMNS = ("what", "refused")  # These fields are left out of the column DETAILS.
+_REVISIONS_SHOWN = 8  # This many differing revisions fit into a row of the table.
 
 
 @click.command()

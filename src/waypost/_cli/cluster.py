@@ -49,8 +49,7 @@ from waypost.errors import Rejected
 lazy from waypost._server.engine.etcd.registry_setup import init_registry
 lazy from waypost._server.etcd_client.client import EtcdClient
 
-_IS_RESPONDING_NODE: Final = 0
-"""The ``last_contact_ms`` with which the responding node lists itself."""
+_IS_RESPONDING_NODE: Final = 0  # The `last_contact_ms` with which that node lists itself.
 _STYLES: Final = {
     "leader": "green",
     "member": "green",

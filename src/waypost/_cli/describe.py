@@ -46,32 +46,29 @@ from waypost._client.service_details import details_of
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_drained, is_pickable
 
-_ROWS_MAX: Final = 5
-"""The number of rows in each list, so that the whole description fits on one screen."""
-_CHANGES_MAX: Final = 20
-"""The number of changes in the JSON, which is the default of ``waypost history``."""
+_ROWS_MAX: Final = 5  # In each list, so that the whole description fits on one screen.
+_CHANGES_MAX: Final = 20  # In the JSON. It is the default of `waypost history`.
+# The reported statuses that do not count as errors. They are shown beside the error rate.
 _REJECTIONS: Final = STATUSES - FAILURES
-"""The reported statuses that do not count as errors. They are shown beside the error rate."""
+
+# The explanation for each part of a description that a token may not be allowed to see.
 _HIDDEN: Final = {
     "checks": "The token may not see the checks, which needs the register or the operate grant.",
     "callers": "The token may not see the callers, which needs the operate grant.",
     "routes": "The token may not see the failing routes, which needs the operate grant.",
     "actors": "The token may not see who made the changes, which needs the operate grant.",
 }
-"""The explanation for each part of a description that a token may not be allowed to see."""
 
 
 class _Description(msgspec.Struct, frozen=True):
     details: ServiceDetails
     records: list[Record]
-    checks: Sequence[CheckState] | None
-    """The health checks, or None if the token may not see them."""
+    checks: Sequence[CheckState] | None  # None if the token may not see them.
     overrides: list[InstanceOverride]
     split: Split | None
     rollout: RolloutStatus | None
     traffic: ServiceTraffic
-    changes: list[PastEvent]
-    """The latest changes, oldest first."""
+    changes: list[PastEvent]  # The latest ones, oldest first.
 
     @property
     def hidden(self) -> dict[str, str]:

@@ -30,11 +30,8 @@ from waypost._client.registry import core_of
 
 HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 
-_DEFAULT_LIMIT: Final = 20
-"""The number of changes that fit on one screen."""
-
-_NO_LIMIT: Final = 1 << 30
-"""A limit that is far above the number of changes that the registry retains."""
+_DEFAULT_LIMIT: Final = 20  # This many changes fit on one screen.
+_NO_LIMIT: Final = 1 << 30  # Far more changes than the registry retains.
 
 
 @click.command()

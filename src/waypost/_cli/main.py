@@ -29,6 +29,9 @@ from waypost.errors import WaypostError, did_you_mean, redacted
 lazy from waypost._cli.option_rules import enforce_rules
 lazy from waypost._cli.outlines import command_to_complete
 
+# The commands with which a newcomer starts, by the part of Waypost. --help describes them. The
+# modules are relative to this package. The summaries are kept here, so that the help and shell
+# completion do not have to import those modules.
 _FIRST_COMMANDS: Final = {
     "Use the registry": {
         "serve": Command("serve.command:serve", "Run a registry node.", needs_server=True),
@@ -44,13 +47,11 @@ _FIRST_COMMANDS: Final = {
         ),
     },
 }
-"""The commands with which a newcomer starts, by the part of Waypost. ``--help`` describes them.
 
-The modules are relative to this package. The summaries are kept here, so that the help and shell
-completion do not have to import those modules.
-"""
+# The third part, whose commands the extensions declare.
 _EXTENSIONS_TITLE: Final = "Come from another registry (also see 'serve --with')"
-"""The third part, whose commands the extensions declare."""
+
+# The other commands, by topic. --help only names them, so that it fits on one screen.
 _MORE_COMMANDS: Final = {
     "Services": {
         "list": Command("lists:list_group", "List services, rollouts, identities and more."),
@@ -107,7 +108,7 @@ _MORE_COMMANDS: Final = {
         ),
     },
 }
-"""The other commands, by topic. ``--help`` only names them, so that it fits on one screen."""
+
 # These commands use a small part of the client and its libraries, so all their imports are lazy.
 # A command that forks or keeps running must not do that, because an upgrade may replace its files.
 _QUERIES: Final = frozenset({"describe", "history", "list", "ps", "resolve", "status", "whoami"})

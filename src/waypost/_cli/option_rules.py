@@ -48,6 +48,8 @@ _ETCD: Final = (
     Needs("--etcd-user", "--etcd-password-file"),
     Needs("--etcd-key", "--etcd-cert"),
 )
+
+# The rules of the core's commands, by their paths. `with_rules` adds those of extensions.
 RULES: Final[dict[str, tuple[Rule, ...]]] = {
     "allow": (
         Excludes(
@@ -100,9 +102,9 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Excludes("--without=dns", "--dns-port", unless="--dns-port=0"),
     ),
 }
-"""The rules of the core's commands, by their paths. ``with_rules`` adds those of extensions."""
+
+# For the commands that connect to a registry, through `options.server_option`.
 _CONNECTING: Final = Excludes("--data-dir", "--server")
-"""The rule of the commands that connect to a registry, through ``options.server_option``."""
 
 
 def with_rules(*rules: Rule) -> Callable[[click.Command], click.Command]:

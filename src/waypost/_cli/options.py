@@ -27,17 +27,14 @@ lazy from waypost._server.pki.node_keys import secret_path
 lazy from waypost._server.pki.operator_token import operator_token
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
-_JSON: Final = "waypost.json"
-"""The key under which click's context stores the value of ``--json``."""
+_JSON: Final = "waypost.json"  # The key under which click's context stores the value of --json.
 
 
 PORT: Final = click.IntRange(0, 65_535)
-TLS_PORT: Final = click.IntRange(0, 65_535)
-"""The type of a port that can use ``--tls-cert``.
 
-It has the same range as ``PORT``, but is a separate object, because ``serve`` recognizes these
-options by the identity of their type.
-"""
+# A port that can use --tls-cert. It has the range of PORT, but is a separate object, because
+# `serve` recognizes these options by the identity of their type.
+TLS_PORT: Final = click.IntRange(0, 65_535)
 
 
 class GroupedCommand(click.Command):

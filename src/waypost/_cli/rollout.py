@@ -35,12 +35,9 @@ from waypost._client.rollouts import follow
 from waypost.errors import Denied, Invalid, Overloaded
 from waypost.model._names import command_argument
 
-_PLAN: Final = RolloutPlan()
-"""The default plan, which provides the defaults of the options."""
-_REPEAT_S: Final = 30.0
-"""The longest pause between two lines in a pipe, so that a pipeline's log shows progress."""
-_BAR_CELLS: Final = 30
-"""The width of the bar for the hold time, which fits an 80-column terminal with its labels."""
+_PLAN: Final = RolloutPlan()  # Provides the defaults of the options.
+_REPEAT_S: Final = 30.0  # The longest pause between lines in a pipe, so that a log shows progress.
+_BAR_CELLS: Final = 30  # The bar for the hold time fits 80 columns with its labels.
 _COLORS: Final = {"running": "cyan", "paused": "yellow", "completed": "green"}
 
 
@@ -72,6 +69,7 @@ def _factor(text: str) -> float:
         ) from None
 
 
+# The names and units of these options are those of `Registry.start_rollout`.
 _plan_options: Final = with_options(
     click.option(
         "--steps",
@@ -104,7 +102,6 @@ _plan_options: Final = with_options(
         "it has run for this long in total.",
     ),
 )
-"""The options whose names and units are those of ``Registry.start_rollout``."""
 
 
 @rollout.command("start", short_help="Make a version a canary, and wait for the verdict.")

@@ -18,10 +18,10 @@ from waypost._apps.file.options import (
 from waypost._cli.options import is_given, with_options
 from waypost.errors import Invalid
 
+# The flags in each section of the help. The remaining ones come first.
 HELP_GROUPS: Final = {
     title: " ".join(option.flag for option in options) for title, options in GROUPS.items()
 }
-"""The flags in each section of the help. The remaining ones come first."""
 
 _Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 

@@ -22,17 +22,15 @@ from waypost.errors import redacted
 lazy from waypost._client.calls import access_log
 
 _STDERR: Final = 2
-_FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
-"""The log line format. Timestamps are in UTC."""
-_LINE_BYTES_MAX: Final = 4000
-"""The maximum length of a log line.
 
-The limit is below Linux's PIPE_BUF, so a line is written in one piece there.
-"""
+# Timestamps are in UTC.
+_FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
+
+_LINE_BYTES_MAX: Final = 4000  # Below Linux's PIPE_BUF, so a line is written in one piece there.
+# A write of this size cannot block once a pipe is writable. It is only 512 on macOS.
 _PIPE_BUF: Final[int] = getattr(select, "PIPE_BUF", _LINE_BYTES_MAX)
-"""The size of a write that cannot block once a pipe is writable. It is only 512 on macOS."""
+# The minimum time between tracebacks of one bug, which a client could otherwise repeat at will.
 TRACEBACK_EVERY_S: Final = 60.0
-"""The minimum time between tracebacks of one bug, which a client could otherwise repeat at will."""
 
 
 class OneLine(logging.Formatter):

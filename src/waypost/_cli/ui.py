@@ -34,16 +34,15 @@ from waypost._client.admin import read_certificate, read_status
 from waypost.errors import Unavailable, WaypostError
 
 KEY_HEADER: Final = "X-Waypost-Key"
-_PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
-"""The headers of the registry's responses that the proxy passes on to the browser."""
-_FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")
-"""The paths of the console's static files."""
-_TIMEOUT_S: Final = 30.0
-"""The socket timeout for requests to the registry.
 
-An idle event stream still sends an event every 10 s, so the timeout does not close a healthy
-stream.
-"""
+# The headers of the registry's responses that the proxy passes on to the browser.
+_PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
+
+_FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")  # The console's static files.
+
+# For the socket to the registry. An idle event stream still sends an event every 10 s, so this does
+# not close a healthy one.
+_TIMEOUT_S: Final = 30.0
 
 
 @click.command()
@@ -141,13 +140,11 @@ class PageServer(ThreadingHTTPServer):
         self.host = f"127.0.0.1:{self.server_port}"
         self.link = f"http://{self.host}/#code={code}"
         self.key = secrets.token_urlsafe()
+        # The first request for the key removes the link's code, so the link works only once.
         self.key_by_code = {code: self.key}
-        """The link's code. The first request for the key removes it, so it works only once."""
+        # The POST requests that the proxy handles itself, by path. With these, the demo lets the
+        # user kill nodes from the console.
         self.actions: dict[str, Callable[[], object]] = {}
-        """The POST requests that the proxy handles itself, as a map from URL path to handler.
-
-        The demo uses these handlers to let the user kill nodes from the console.
-        """
 
 
 class _PageRequest(BaseHTTPRequestHandler):

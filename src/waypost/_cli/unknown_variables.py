@@ -10,11 +10,10 @@ from waypost._client.settings.variables import VARIABLES
 from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_"
-_SIMILARITY_MIN: Final = 0.85
-"""How similar a name must be to a known one to count as a misspelling.
 
-The value admits one wrong letter in seven, but not a Kubernetes name like ``WAYPOST_REDIS_PORT``.
-"""
+# A name this similar to a known one counts as a misspelling. The value admits one wrong letter in
+# seven, but not a Kubernetes name like WAYPOST_REDIS_PORT.
+_SIMILARITY_MIN: Final = 0.85
 
 
 def warn_of_unknown_variables(prefix: str, known: Collection[str]) -> None:

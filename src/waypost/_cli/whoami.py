@@ -15,8 +15,7 @@ from waypost._cli.client_commands import NAMESPACE_SOURCES, client_command, show
 from waypost._client.registry import core_of
 from waypost.errors import Unavailable
 
-_NEVER_EXPIRES: Final = -1
-"""The value for which ``expiry_text`` returns "never". In ``Whoami``, that value is 0."""
+_NEVER_EXPIRES: Final = -1  # Makes `expiry_text` return "never". In `Whoami`, that value is 0.
 
 
 @click.command()

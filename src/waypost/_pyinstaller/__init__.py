@@ -18,8 +18,8 @@ from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES
 
 PACKAGE: Final = Path(__file__).parents[1]
 _INTEGRATIONS: Final[tuple[str, ...]] = vars(waypost)["_INTEGRATIONS"]
+# These integrations import no library, so bundling them costs almost nothing.
 _WITHOUT_LIBRARY: Final = {"asgi", "celery", "gunicorn", "wsgi"}
-"""The integrations that import no library, so that bundling them costs almost nothing."""
 
 
 def hook_directories() -> list[str]:

@@ -11,18 +11,20 @@ from waypost._base.protocol.native.configuration import ConfigurationResult
 from waypost._base.protocol.native.declarations import Entry, EntryChange, key_text
 
 _SIGNS: Final = {"add": "+", "change": "~", "take": "~", "remove": "-", "stale": "?", "keep": "="}
+
+# The summary's words for each action, before and after it is done.
 _VERBS: Final = {
     "add": ("to add", "added"),
     "change": ("to change", "changed"),
     "take": ("to take over", "taken over"),
     "remove": ("to remove", "removed"),
 }
-"""The summary's words for each action, before and after it is done."""
+
+# The further effect of removing an entry, by its kind.
 _LOSSES: Final = {
     "identities": "revokes its tokens and deregisters its instances",
     "trust": "ends the tokens, instances and locks of its workloads",
 }
-"""The further effect of removing an entry, by its kind."""
 
 
 def as_json(wanted: Apply, result: ConfigurationResult) -> list[dict[str, object]]:

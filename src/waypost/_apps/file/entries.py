@@ -42,6 +42,7 @@ from waypost._base.protocol.native.declarations import (
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost.errors import Invalid
 
+# The field of `TrustRule` for each key whose value needs no conversion.
 _RULE_FIELDS: Final = {
     "issuer": "issuer",
     "audience": "audience",
@@ -51,7 +52,6 @@ _RULE_FIELDS: Final = {
     "issuer_token_file": "token_file",
     "lowercase_name": "lowercases_name",
 }
-"""The field of ``TrustRule`` for each key whose value needs no conversion."""
 
 
 def entry_of(name: str, table: Table, environment: Environment) -> Entry:

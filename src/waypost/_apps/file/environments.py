@@ -20,8 +20,8 @@ from waypost.model import namespace_of, validate_namespace
 from waypost.model._names import dotted_name
 
 _SERVICE_GRANTS: Final = "register", "resolve", "calls", "operate"
+# With these grants, a program of production reaches beyond any namespace.
 _GLOBAL_GRANTS: Final = "viewer", "agent", "nomad"
-"""The grants with which a program of production reaches beyond any namespace."""
 
 
 def in_environment(production: Configuration, environment: str) -> Configuration:

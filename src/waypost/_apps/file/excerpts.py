@@ -9,14 +9,12 @@ from collections.abc import Sequence
 from itertools import groupby, pairwise
 from typing import Final
 
+# How much output a caller should keep. The stack traces of Spring have a few hundred lines.
 SEARCHED_LINES: Final = 1_000
-"""How much output a caller should keep. The stack traces of Spring have a few hundred lines."""
-_LAST_LINES: Final = 25
-"""The number of lines at the end that are always shown, which fits a small terminal."""
-_ERRORS_MAX: Final = 5
-"""The number of earlier lines with an error that are shown, which fits a chain of causes."""
-_EDGE_LINES: Final = 3
-"""The lines that remain at each end of a stack trace. Runtimes put the cause at either end."""
+
+_LAST_LINES: Final = 25  # These are always shown, and fit a small terminal.
+_ERRORS_MAX: Final = 5  # Earlier lines with an error to show, enough for a chain of causes.
+_EDGE_LINES: Final = 3  # Kept at each end of a stack trace. Runtimes put the cause at either end.
 
 _FRAME: Final = re.compile(
     r"""\s*(?:
@@ -27,10 +25,11 @@ _FRAME: Final = re.compile(
     )""",
     re.VERBOSE,
 )
+
+# Matches most error messages, and the line in which `waypost run` names a wrong port.
 _ERROR: Final = re.compile(
     r"(?:Error|Exception)\b|\b(?i:error|fatal|panic)\b|is not registered yet"
 )
-"""Matches most error messages, and the line in which 'waypost run' names a wrong port."""
 
 
 def excerpt_of(lines: Sequence[str]) -> list[str]:

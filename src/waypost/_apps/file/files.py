@@ -47,8 +47,7 @@ class Written(NamedTuple):
     """An entry, and its place in the files."""
 
     entry: Entry
-    place: str
-    """The file and the key as it is spelled there."""
+    place: str  # The file, and the key as it is spelled there.
 
 
 class Documents(NamedTuple):
@@ -67,14 +66,11 @@ class Configuration(NamedTuple):
 
     source: str
     entries: dict[EntryKey, Written]
-    empty_files: list[Path]
-    """The files that have no table, not even an empty one."""
-    programs: dict[str, FileProgram]
-    """The programs by their full names."""
+    empty_files: list[Path]  # They have no table, not even an empty one.
+    programs: dict[str, FileProgram]  # By full name.
+    # The programs that `only` reserves for the other stage. They have no entries.
     excluded: dict[str, FileProgram]
-    """The further programs, which ``only`` reserves for the other stage. They have no entries."""
-    namespace: str = ""
-    """The namespace of the names that have none."""
+    namespace: str = ""  # For the names that have none.
     release: ReleaseKeys = ReleaseKeys()
 
 

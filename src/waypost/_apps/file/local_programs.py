@@ -42,13 +42,12 @@ from waypost._apps.proxy.outbound.upstreams import services_in
 from waypost._base.protocol.native.applications import MACHINE_REPLICAS_MAX
 from waypost.errors import Invalid
 
+# For a service's own shutdown after a drain that has taken all of its time. With the default drain,
+# the sum is about the 30 s that Kubernetes allows.
 _SHUTDOWN_S: Final = 5.0
-"""The time for a service's own shutdown after a drain that has taken all of its time.
 
-With the default drain, the sum is about the 30 s that Kubernetes allows.
-"""
+# For `waypost run` to send its last reports after a worker or a job has ended.
 _EXIT_S: Final = 1.0
-"""How long ``waypost run`` may take to send its last reports after a worker or a job has ended."""
 
 
 class _Scope:
@@ -124,10 +123,8 @@ class OutsideAddress(NamedTuple):
     """An address that has replaced an upstream's default under ``.waypost``."""
 
     variable: str
-    origin: str
-    """Where the variable is set, for messages."""
-    host: str
-    """The address's host, or "an unknown host". The rest may be a secret."""
+    origin: str  # Where the variable is set, for messages.
+    host: str  # May be "an unknown host". The rest of the address may be a secret.
 
 
 def outside_addresses(program: FileProgram, environment: Environment) -> dict[str, OutsideAddress]:
@@ -234,19 +231,14 @@ def _validate_addresses(program: FileProgram, proxied: Mapping[str, str]) -> Non
 class LocalProgram(FileProgram, frozen=True, kw_only=True):
     """A program that is ready to start, except that its proxy's ports are still unknown."""
 
-    from_env_file: dict[str, str]
-    """The variables that the table names and that only ``.env`` has."""
+    from_env_file: dict[str, str]  # The variables that the table names and that only .env has.
     directory: Path
-    data_folder: Path
-    """The folder for ``data = true``, which is beside the file unless systemd provides one."""
+    data_folder: Path  # For `data = true`. It is beside the file unless systemd provides one.
     replicas: int
     options: OptionValues
-    upstreams: dict[str, str]
-    """The value of each variable under ``upstreams``."""
-    outside: dict[str, OutsideAddress]
-    """The upstreams that bypass the proxy, by key."""
-    times: str
-    """The value of ``schedule``, or ""."""
+    upstreams: dict[str, str]  # The value of each variable under `upstreams`.
+    outside: dict[str, OutsideAddress]  # The upstreams that bypass the proxy, by key.
+    times: str  # The value of `schedule`, or "".
 
     @property
     def drain_s(self) -> float:

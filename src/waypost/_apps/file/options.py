@@ -29,13 +29,11 @@ from waypost.integrations._patches import CLIENT_PATCHES, SERVER_PATCHES, librar
 from waypost.model import Instance, validate_instance, validate_ttl
 lazy from waypost._client.provider.check import Check, ProgramCheck, complete_checks
 
+# The parsed values of the options that are set, by key. A repeated option has a tuple.
 OptionValues = Mapping[str, Any]
-"""The parsed values of the options that are set, by key. A repeated option has a tuple."""
 
-NAME: Final = "NAME"
-"""Stands for the program's name where an option needs one."""
-TIMED_OUT: Final = 124
-"""The exit code of ``waypost run`` after a job's timeout, which is also that of timeout(1)."""
+NAME: Final = "NAME"  # Stands for the program's name where an option needs one.
+TIMED_OUT: Final = 124  # The exit code after a job's timeout, which is also that of timeout(1).
 _LIBRARIES: Final = sorted({library_of(module) for module in SERVER_PATCHES | CLIENT_PATCHES})
 _STOP_SIGNALS: Final = "TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"
 
@@ -43,27 +41,20 @@ _STOP_SIGNALS: Final = "TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"
 class Option(NamedTuple):
     """An option of ``waypost run``, which is also a key of a service's ``run`` table."""
 
-    key: str
-    """The name in a file. The flag has hyphens in place of its underscores."""
+    key: str  # The name in a file. The flag has hyphens in place of its underscores.
     type: types.ValueType
     help: str
-    default: str | None = None
-    """The default, as a user would write it."""
-    metavar: str | None = None
-    """The placeholder in the help, if it is not the name of the type."""
-    variable: str | None = None
-    """The environment variable that ``waypost run`` uses in place of the flag."""
+    default: str | None = None  # As a user would write it.
+    metavar: str | None = None  # The placeholder in the help, if it is not the name of the type.
+    variable: str | None = None  # The environment variable that `waypost run` uses for the flag.
     is_repeated: bool = False
-    needs: str = ""
-    """The option without which this one has no effect, or ``NAME``."""
+    needs: str = ""  # The option without which this one has no effect, or NAME.
+    # The other commands that have the option. "worker" stands for workers and jobs.
     also_for: tuple[Literal["register", "proxy", "worker"], ...] = ()
-    """The other commands that have the option. "worker" stands for workers and jobs."""
-    worker_help: str = ""
-    """The description for workers and jobs, if the option means something else for them."""
-    is_key: bool = True
-    """False if a file has another way to say the same."""
+    worker_help: str = ""  # The help for workers and jobs, if the meaning differs for them.
+    is_key: bool = True  # False if a file has another way to say the same.
+    # Only a job's table has such an option, so it has no flag.
     is_only_for_jobs: bool = False
-    """True if only a job's table has the option, so that it has no flag."""
 
     @property
     def flag(self) -> str:
@@ -304,6 +295,7 @@ _TIMEOUT: Final = Option(
     is_only_for_jobs=True,
 )
 
+# The options under each heading of the help.
 GROUPS: Final = {
     "The instance": _INSTANCE,
     "Health": _HEALTH,
@@ -311,10 +303,11 @@ GROUPS: Final = {
     "Mutual TLS": _MUTUAL_TLS,
     "Stopping": _STOPPING,
 }
-"""The options under each heading of the help."""
+
 OPTIONS: Final = {option.key: option for group in GROUPS.values() for option in group}
 OPTIONS[_TIMEOUT.key] = _TIMEOUT
 
+# The options that `InstanceSettings` takes with the same name and value.
 _INSTANCE_KEYS: Final = (
     "port",
     "host",
@@ -326,7 +319,8 @@ _INSTANCE_KEYS: Final = (
     "drain",
     "linger",
 )
-"""The options that ``InstanceSettings`` takes with the same name and value."""
+
+# The option's key for the `field` of an `Invalid` error, where the two differ.
 _KEYS_OF_FIELDS: Final = {
     "tags": "tag",
     "checks": "check",
@@ -334,9 +328,10 @@ _KEYS_OF_FIELDS: Final = {
     "check.interval": "check_interval",
     "check.timeout": "check_timeout",
 }
-"""Maps the ``field`` of an ``Invalid`` error to the option's key, where the two differ."""
+
+# The file's way to set each option that is not a key.
 _IN_FILES: Final = {"upstream": "upstreams", "mtls": "mtls in [services.NAME]"}
-"""The file's way to set each option that is not a key."""
+
 _FLAG_OR_QUOTE: Final = re.compile(r"""(?<![\w/-])(?:--(?P<flag>[a-z-]+)|'[^']*'|"[^"]*")""")
 
 

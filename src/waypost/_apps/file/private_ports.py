@@ -9,10 +9,10 @@ from typing import Final
 from waypost.errors import Invalid
 
 GUARD_NAME: Final = "waypost-neighbors"
+# A copy of the nftables rules, which exists while they are in force.
 LOADED_FILE: Final = Path("/run", GUARD_NAME, "loaded")
-"""A copy of the nftables rules, which exists while they are in force."""
+# The ports that the rules protect for a unit's proxy, separated by commas.
 PROXY_PORTS_VARIABLE: Final = "_WAYPOST_PROXY_PORTS"
-"""The ports that the rules protect for a unit's proxy, separated by commas."""
 
 
 def is_private(port: int) -> bool:

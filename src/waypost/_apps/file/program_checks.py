@@ -15,12 +15,12 @@ from waypost._base.os.executables import fault_of
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import VARIABLES
 
-_PROBE_S: Final = 0.2
-"""The timeout for a connection on loopback. Windows would take 2 s to refuse one."""
-_ANY_PORT: Final = "1"
-"""Stands for ``$PORT`` until a replica has its own."""
+_PROBE_S: Final = 0.2  # For a connection on loopback. Windows would take 2 s to refuse one.
+_ANY_PORT: Final = "1"  # Stands for $PORT until a replica has its own.
+
+# The variables that a program may get from Waypost, whose values are not known in advance.
 _SET_AT_START: Final = "PORT", "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARIABLES
-"""The variables that a program may get from Waypost, whose values are not known in advance."""
+
 _FIXES_OF_SHARED_PORTS: Final = {
     "port": "Remove the key, and let the program listen on $PORT.",
     "ready_port": "Pass it to 'waypost run' instead.",

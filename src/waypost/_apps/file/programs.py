@@ -33,11 +33,12 @@ from waypost.errors import Invalid
 from waypost.model import qualified, validate_service
 from waypost.model._names import written_name
 
+# A part of a path that means the same in a systemd unit, and on every system.
 _NAME: Final = re.compile(r"[\w.-]+", re.ASCII)
-"""Matches a part of a path that means the same in a systemd unit, and on every system."""
-_PATH_CHARS_MAX: Final = 200
-"""A whole path becomes the name of one folder, which may have 255 bytes."""
 
+_PATH_CHARS_MAX: Final = 200  # A whole path becomes one folder's name, which may have 255 bytes.
+
+# Matches quoted text, a variable, or the shell's syntax outside both.
 _COMMAND_PART: Final = re.compile(
     r"'[^']*'"  # Text in single quotes
     r'|"(?:\\.|[^"\\])*"'  # Text in double quotes
@@ -46,9 +47,9 @@ _COMMAND_PART: Final = re.compile(
     r"|(?P<shell>[;&|<>`]|\$\()",  # An operator of the shell
     re.ASCII | re.DOTALL,
 )
-"""Matches quoted text, a variable, or the shell's syntax outside both."""
+
+# Stands for a variable without a default. It is valid as a password, a path and a port.
 _UNKNOWN: Final = "00000"
-"""Stands for a variable without a default. It is valid as a password, a path and a port."""
 
 ProgramKind = Literal["service", "worker", "job"]
 
@@ -56,14 +57,12 @@ ProgramKind = Literal["service", "worker", "job"]
 class Shipped(msgspec.Struct, frozen=True):
     """What ``waypost deploy --from`` knows about a release, beyond the files in its folder."""
 
-    variables: dict[str, str]
-    """The application's variables on this machine, which take the place of ``.env``."""
-    names: tuple[str, ...] = ()
-    """The names of all its variables."""
+    variables: dict[str, str]  # The application's variables on this machine, in place of .env.
+    names: tuple[str, ...] = ()  # The names of all its variables.
+    # Before the build, a directory or an executable that it creates may be missing.
     is_built: bool = True
-    """If False, a directory or an executable may be missing, because the build creates it."""
+    # The variables of the programs that keep their own in a rollback, by identity.
     kept: dict[str, dict[str, str]] = {}
-    """The variables of the programs that keep their own in a rollback, by identity."""
 
     def variables_of(self, program: FileProgram) -> dict[str, str]:
         name, _ = program.identity(namespace="")
@@ -73,25 +72,18 @@ class Shipped(msgspec.Struct, frozen=True):
 class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     """A program as a file describes it."""
 
-    name: str
-    """The name as it is written in the file."""
+    name: str  # As it is written in the file.
     kind: ProgramKind
     file: Path
-    place: str
-    """The file and the key of the table."""
+    place: str  # The file and the key of the table.
     table: RunTable
-    mtls: str
-    """The value of ``mtls`` in the service's table, or ""."""
-    is_canary: bool
-    """Whether ``waypost deploy`` starts a new version as a canary."""
-    command: tuple[str, ...]
-    """The words of the command, with their variables."""
+    mtls: str  # The value in the service's table, or "".
+    is_canary: bool  # Whether `waypost deploy` starts a new version as a canary.
+    command: tuple[str, ...]  # The words, with their variables.
+    # The services that each key of `upstreams` names, by the defaults of its variables.
     upstream_services: dict[str, list[str]]
-    """The services that each key of ``upstreams`` names, by the defaults of its variables."""
-    namespace: str = ""
-    """The namespace that the file and the environment give to the program, or ""."""
-    environment: str = ""
-    """The environment that ``--namespace`` has selected, or "" for production."""
+    namespace: str = ""  # The one that the file and the environment give to the program, or "".
+    environment: str = ""  # The one that --namespace has selected, or "" for production.
     shipped: Shipped | None = None
 
     @property

@@ -13,18 +13,17 @@ from waypost._apps.file.variables import check_syntax, names_in
 from waypost._base.protocol.durations import parse_duration
 from waypost.errors import Invalid
 
+# Every build has these variables.
 BUILD_VARIABLES: Final = frozenset({"PATH", "HOME", "USER", "PWD", "CACHE_DIRECTORY"})
-"""The variables that every build has."""
 
 
 class ReleaseKeys(NamedTuple):
     """The values of the keys ``build``, ``build_timeout`` and ``include``."""
 
-    build: str = ""
-    """The shell command as the file has it, with ``$$`` for a literal ``$``, or ""."""
+    build: str = ""  # The shell command as the file has it, with "$$" for a literal "$", or "".
     build_timeout_s: float = BUILD_TIMEOUT_S
+    # Normalized paths of files or folders, relative to the project's folder and inside it.
     include: tuple[str, ...] = ()
-    """Normalized paths of files or folders, relative to the project's folder and inside it."""
 
     @property
     def variable_names(self) -> set[str]:

@@ -20,8 +20,10 @@ from waypost._apps.file.env_file import (
 from waypost._apps.file.variables import Environment
 
 _MOUNTS: Final = Path("/proc/self/mountinfo")
+
+# The origin of a mount that is named PROGRAM@VERSION.env.
 _SAVED_NAME: Final = re.compile(rb"/[^/]+@[^/]+\.env(//deleted)?\Z")
-"""Matches the origin of a mount that is named PROGRAM@VERSION.env."""
+
 _ESCAPE: Final = {"'": re.compile(r"\\([\\'])"), '"': re.compile(r"""\\([\\'"abfnrtv])""")}
 _REFERENCE: Final = re.compile(r"\$\{(?P<name>[^}:]*)(?::-(?P<default>[^}]*))?\}")
 

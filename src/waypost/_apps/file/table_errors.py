@@ -30,6 +30,7 @@ from waypost._base.protocol.access.identities import Grants, validate_grants
 from waypost._base.protocol.native.declarations import key_text
 from waypost.errors import Invalid, did_you_mean
 
+# The words for the types that msgspec names in its errors.
 _TYPE_NAMES: Final = {
     "int": "an integer",
     "float": "a number",
@@ -38,7 +39,7 @@ _TYPE_NAMES: Final = {
     "array": "a list",
     "object": "a table",
 }
-"""The words for the types that msgspec names in its errors."""
+
 _REFERENCE: Final = "See docs/reference/apply.md."
 
 

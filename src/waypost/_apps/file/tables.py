@@ -39,12 +39,12 @@ from waypost._base.protocol.routing.rollout_plan import RolloutFailureAction, Ro
 from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 
 _PLAN: Final = RolloutPlan()
-PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
-"""The keys of a ``rollout`` table whose values are durations."""
-CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
-"""The keys of a ``calls`` table whose values are durations."""
+PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")  # Keys of `rollout`.
+CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")  # Keys of `calls`.
+
+# The options of `waypost run` that are keys of a service's `run` table.
 PROGRAM_OPTIONS: Final = [option for option in OPTIONS.values() if option.is_key]
-"""The options of ``waypost run`` that are keys of a service's ``run`` table."""
+
 _SERVICE_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if not option.is_only_for_jobs]
 _WORKER_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if "worker" in option.also_for]
 _JOB_ONLY_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if option.is_only_for_jobs]
@@ -53,29 +53,30 @@ _JOB_OPTIONS: Final = _WORKER_OPTIONS + _JOB_ONLY_OPTIONS
 _RUN_DURATIONS: Final = [
     option.key for option in PROGRAM_OPTIONS if option.type is value_types.DURATION
 ]
+
+# All keys whose values are durations.
 DURATIONS: Final = (*PLAN_DURATIONS, *CALL_DURATIONS, *_RUN_DURATIONS, "lifetime", "leeway")
-"""The keys whose values are durations."""
+
 _TYPE_NAMES: Final[dict[type, str]] = {bool: "a boolean", float: "a number", int: "an integer"}
+
+# The keys of a program whose values are numbers or booleans, with the type's name for messages.
+# Such a key accepts a string only if it has a variable: `replicas` may be "$N", but not "2".
 TYPED_KEYS: Final = {"replicas": "an integer"} | {
     option.key: _TYPE_NAMES[option.type.in_file]
     for option in PROGRAM_OPTIONS
     if option.type.in_file in _TYPE_NAMES
 }
-"""The keys of a program whose values are numbers or booleans, with the type's name for messages.
 
-Such a key accepts a string only if it has a variable: ``replicas = "$N"`` is valid, but
-``replicas = "2"`` is not.
-"""
 NO_VARIABLES: Final = "The key must be the same on every machine. Remove the variable."
 INVALID_MACHINES: Final = 'The value is invalid. Write ["HOST"] or "all".'
-RELEASE_KEYS: Final = "build", "build_timeout", "include"
-"""The top-level keys that only ``waypost deploy --from`` uses."""
-BUILD_TIMEOUT_S: Final = 1800
-_HAS_VARIABLE: Final = r"\$"
-"""The pattern for a text with a variable, which may stand for a value of another type."""
 
-Stage = Literal["up", "production"]
-"""Where a file is used: under ``waypost up``, or anywhere else."""
+# The top-level keys that only `waypost deploy --from` uses.
+RELEASE_KEYS: Final = "build", "build_timeout", "include"
+
+BUILD_TIMEOUT_S: Final = 1800
+_HAS_VARIABLE: Final = r"\$"  # A text with a variable may stand for a value of another type.
+
+Stage = Literal["up", "production"]  # Where a file is used: under `waypost up`, or anywhere else.
 _Names = tuple[str, ...]
 
 
@@ -542,6 +543,8 @@ class ConfigurationFile(_Table, frozen=True):
 
 
 Table = ServiceTable | DeclaredWorkerTable | DeclaredJobTable | IdentityTable | TrustTable
+
+# The type of the entries of each kind, in the order of an export.
 TABLES: Final[dict[EntryKind, type[Table]]] = {
     "services": ServiceTable,
     "workers": DeclaredWorkerTable,
@@ -549,17 +552,18 @@ TABLES: Final[dict[EntryKind, type[Table]]] = {
     "identities": IdentityTable,
     "trust": TrustTable,
 }
-"""The type of the entries of each kind, in the order of an export."""
+
+# The tables inside a service's table, by key.
 INNER_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "run": RunTable,
     "calls": CallsTable,
     "rollout": RolloutTable,
 }
-"""The tables inside a service's table, by key."""
+
+# These include the programs, and are listed by the name of their section.
 WORKER_AND_JOB_TABLES: Final[dict[str, type[RunTable]]] = {"workers": WorkerTable, "jobs": JobTable}
-"""The tables of workers and jobs including their programs, by the name of their section."""
-GRANT_KEYS: Final = _GrantsTable.__struct_fields__
-"""The keys that both an identity and a trust rule have."""
+
+GRANT_KEYS: Final = _GrantsTable.__struct_fields__  # Both identities and trust rules have these.
 
 
 def values_of(table: msgspec.Struct) -> dict[str, Any]:

@@ -15,8 +15,10 @@ lazy from waypost._base.net.tls import clean_copy
 _PORT_MAX: Final = 65_535
 _TRUE_WORDS: Final = "true", "t", "yes", "y", "on", "1"
 _FALSE_WORDS: Final = "false", "f", "no", "n", "off", "0"
+
+# A slash, followed by printable ASCII characters other than a space or "*".
 _URL_PATH_REGEX: Final = r"/[!-)+-~]{0,1000}"
-"""Matches a slash, followed by printable ASCII characters other than a space or ``*``."""
+
 _HOST_PATTERN_REGEX: Final = (
     r"\*"  # Any host
     r"|(\*\.)?[a-z0-9._-]+"  # A name or an IPv4 address, optionally after "*."
@@ -27,16 +29,11 @@ _HOST_PATTERN_REGEX: Final = (
 class ValueType(NamedTuple):
     """The syntax of a value."""
 
-    name: str
-    """The word for such a value in the help."""
-    parse: Callable[[str], Any]
-    """Converts a text, or raises ``ValueError`` with the problem and its fix."""
-    in_file: type = str
-    """The type that a constant has in TOML. A ``dict`` stands for texts of the form KEY=VALUE."""
-    choices: Sequence[str] = ()
-    """The valid texts, for shell completion."""
-    is_path: bool = False
-    """Whether the value names a file, so that only the program's machine can parse it."""
+    name: str  # The word for such a value in the help.
+    parse: Callable[[str], Any]  # Raises ValueError with the problem and its fix.
+    in_file: type = str  # The type of a constant in TOML. A dict stands for KEY=VALUE texts.
+    choices: Sequence[str] = ()  # For shell completion.
+    is_path: bool = False  # Only the program's machine can parse a value that names a file.
 
 
 def _parse_boolean(text: str) -> bool:
@@ -134,10 +131,9 @@ TEXT: Final = ValueType("text", str)
 FLAG: Final = ValueType("boolean", _parse_boolean, bool)
 INTEGER: Final = ValueType("integer", _parse_integer, int)
 NUMBER: Final = ValueType("float", _parse_number, float)
-DURATION: Final = ValueType("duration", parse_duration)
-"""The parser returns seconds."""
+DURATION: Final = ValueType("duration", parse_duration)  # Parses to seconds.
 PAIR: Final = ValueType("key=value", parse_pair, dict)
 URL_PATH: Final = ValueType("path", _parse_url_path)
 HOST_PATTERN: Final = ValueType("name", _parse_host_pattern)
+# Parses to a function that returns a TLS context, which trusts what the file has at that time.
 CERTIFICATES: Final = ValueType("file", _parse_certificates, is_path=True)
-"""The parser returns a function for a TLS context that trusts what a file has at that time."""

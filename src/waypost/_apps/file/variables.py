@@ -11,14 +11,17 @@ from typing import Final
 from waypost.errors import Invalid
 
 Environment = Mapping[str, str]
-"""The variables that are set, by name."""
 
 ENV_FILE: Final = ".env"
+
+# What a message names in place of .env in a deploy with --from.
 SHIPPED_ENV_FILE: Final = "the file that you pass with --env-file"
-"""What a message names in place of ``.env`` in a deploy with ``--from``."""
+
 NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
+# Text that may have one level of braces, as the default in ${A:-${B}} has.
 _TEXT_IN_BRACES: Final = r"(?:[^{}]|\{[^{}]*\})*"
-"""Matches text that may have one level of braces, as the default in ``${A:-${B}}`` has."""
+
+# Matches $$, $NAME and ${NAME}. The group `rest` is the text after a name in braces.
 REFERENCE: Final = re.compile(
     r"\$\$"  # An escaped dollar sign,
     r"|\$(?P<brace>\{)?"  # or else "$" or "${",
@@ -26,7 +29,6 @@ REFERENCE: Final = re.compile(
     rf"(?(brace)(?P<rest>{_TEXT_IN_BRACES})\}})",  # and, only after "${", the rest up to "}".
     re.ASCII,
 )
-"""Matches ``$$``, ``$NAME`` and ``${NAME}``. ``rest`` is the text after a name in braces."""
 
 
 def env_file_name(environment: str) -> str:

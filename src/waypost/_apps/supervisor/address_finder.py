@@ -42,25 +42,25 @@ from waypost._client.lifecycle.sockets import (
 )
 from waypost._client.provider.own_host import may_be_local
 
-PROBE_S: Final = 0.05
-"""How often to test a known port. The instance is registered only after a test has succeeded."""
-_CONNECT_S: Final = 0.5
-"""The timeout for a connection to the program's port, which is on this machine."""
+PROBE_S: Final = 0.05  # How often to test a known port. Registration waits for a successful test.
+_CONNECT_S: Final = 0.5  # The program's port is on this machine.
 
+# The port may have any protocol. There is no Host header, which Redis would log as an attack.
 _REQUEST: Final = b"GET / HTTP/1.0\r\n\r\n"
-"""The port may have any protocol. There is no Host header, which Redis would log as an attack."""
+
+# How long a program that is busy loading may take. A silent port is registered this much later.
 _RESPONSE_S: Final = 2.0
-"""How long a program that is busy loading may take. A silent port is registered that much later."""
-_BYTES_MAX: Final = 8192
-"""How much of a response to read, which covers its headers and its first lines."""
+
+_BYTES_MAX: Final = 8192  # Covers a response's headers and its first lines.
 _METRICS: Final = re.compile(
     rb"^(?i:content-type: *(text/plain; *version=\d|application/openmetrics-text))"
     rb"|^# TYPE \S+ (counter|gauge|histogram|summary|untyped)$",
     re.MULTILINE,
 )
 
+# Between the two scans of a guess, which must agree, as ports open one by one.
 GUESS_S: Final = 0.3
-"""The time between the two scans of a guess. They must agree, as ports open one by one."""
+
 _NO_PORT: Final = "it has not opened a TCP port."
 _NO_PORT_FIX: Final = (
     "Unless it is still starting, pass --port. If it serves nothing, omit its name, or "
@@ -70,8 +70,7 @@ _ONLY_METRICS: Final = (
     "it serves only Prometheus metrics. Unless it is still starting, choose a port with --port."
 )
 
-PortSource = Literal["--port", "port", "$PORT"]
-"""The flag, the key or the variable that has chosen the port."""
+PortSource = Literal["--port", "port", "$PORT"]  # The flag, key or variable that chose the port.
 _PORT_FIXES: Final[dict[PortSource, str]] = {
     "--port": "Check --port. A published port needs the published host in $WAYPOST_INSTANCE_HOST.",
     "port": "Make it listen there, or correct the key 'port' in its table.",
@@ -154,8 +153,7 @@ class MetricsPorts:
 
     def __init__(self) -> None:
         self._asked = set[int]()
-        self.found = set[int]()
-        """The open ports that have responded with metrics."""
+        self.found = set[int]()  # The open ports that have responded with metrics.
 
     async def remove_from(self, addresses: set[Listening]) -> set[Listening]:
         """Return the program's addresses without those of metrics, and warn about new ones."""
@@ -198,8 +196,7 @@ async def _reads_metrics(reader: asyncio.StreamReader) -> bool:
 
 class Found(NamedTuple):
     address: Listening
-    is_hidden: bool = False
-    """Whether the port is open although scans do not find its socket, as with a container."""
+    is_hidden: bool = False  # The port is open, but scans miss its socket, as with a container.
 
 
 class AddressFinder:
@@ -219,8 +216,8 @@ class AddressFinder:
         self._server = server
         self._began_s = began_s
         self._has_address = has_address
+        # Whether a TCP socket served the chosen port at its first test. None before that test.
         self._was_open_at_first: bool | None = None
-        """Whether a TCP socket served the chosen port at its first test. None before that test."""
         self.metrics_ports = MetricsPorts()
 
     @property

@@ -21,24 +21,20 @@ from waypost._base.os.systemd import notify_systemd
 from waypost._base.os.terminal import warn
 from waypost._client.lifecycle.sockets import descendants, listeners_of
 
+# The exit codes with which a shell reports a command that it cannot run.
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
-"""The exit codes with which a shell reports a command that it cannot run."""
-DESCENDANTS_S: Final = 30.0
-"""How long to wait for the program's child processes after the program itself has exited.
 
-The value matches the default termination grace period of Kubernetes.
-"""
+# How long to wait for the program's child processes after it has exited. This is the default
+# termination grace period of Kubernetes.
+DESCENDANTS_S: Final = 30.0
 
 
 class Program(Protocol):
     """A handle to a running program."""
 
-    ended: asyncio.Task[int]
-    """A task whose result is the exit status, or the negated number of the fatal signal."""
-    why_killed: str
-    """Why Waypost has killed the program, as a sentence without its subject, or "" if it has not.
-    """
+    ended: asyncio.Task[int]  # Gives the exit status, or the negated number of the fatal signal.
+    why_killed: str  # Why Waypost has killed it, as a sentence without its subject, or "".
 
     @property
     def exit_code(self) -> int:
@@ -66,10 +62,10 @@ class Program(Protocol):
         """Terminate any processes that outlived the program, and wait for them to exit."""
 
 
+# Returns whether a program that has exited with status 0 lives on in a daemon that it started.
 GoesOn = Callable[[], Awaitable[bool]]
-"""Returns whether a program that has exited with status 0 lives on in a daemon that it started."""
-Stop = Callable[[int], None]
-"""Asks the program to stop. The argument is the number of the signal that requested the stop."""
+
+Stop = Callable[[int], None]  # Asks the program to stop, given the signal that requested the stop.
 
 
 class Start(Protocol):
@@ -107,12 +103,11 @@ class _SupervisedProgram:
         self._writer = writer
         self._goes_on = goes_on
         self._descendants_s = descendants_s
+        # The latest signal that `end` has sent, or 0. `exit_code` excuses only this one.
         self._stop_signal = 0
-        """The latest signal that ``end`` has sent, or 0. ``exit_code`` excuses only this signal."""
+        # All signals that `end` has sent. Dying from one, except SIGKILL, is not a crash.
         self._stop_requests = set[int]()
-        """All signals that ``end`` has sent. Dying from one, except SIGKILL, is not a crash."""
-        self._forwarded = set[int]()
-        """The other signals that this process has received and passed on."""
+        self._forwarded = set[int]()  # The other signals that were received and passed on.
         self.why_killed = ""
         self.ended = asyncio.create_task(self._follow())
 

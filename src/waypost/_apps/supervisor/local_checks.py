@@ -29,8 +29,8 @@ _STATUS_LINES: Final = {
     "warning": "429 Too Many Requests",
     "critical": "503 Service Unavailable",
 }
+# The local probe waits this much longer, so that the node sees a timeout as a timeout.
 _MARGIN_MS: Final = 1_000
-"""How much longer the local probe waits, so that the node sees a timeout as a timeout."""
 
 
 class LocalChecks:

@@ -25,18 +25,16 @@ from waypost._client.provider.registration import Registration
 from waypost._client.registry import Registry
 from waypost.model import LoadReport
 
+# Queue lengths change quickly, so the load is read as often as it can be without burdening the
+# server.
 SCRAPE_S: Final = 0.25
-"""The interval between two readings of the load.
 
-Queue lengths change quickly, so the interval is as short as it can be without burdening the server.
-"""
+# llama.cpp does not respond while it processes a prompt, and the previous reading is then outdated.
 SCRAPE_TIMEOUT_S: Final = 2.0
-"""The timeout for reading the metrics.
 
-llama.cpp does not respond while it processes a prompt, and the previous reading is then outdated.
-"""
+# llama.cpp reads its API keys from this variable. vLLM and SGLang serve metrics without a key.
 KEY_VARIABLE: Final = "LLAMA_API_KEY"
-"""llama.cpp reads its API keys from this variable. vLLM and SGLang serve metrics without a key."""
+
 _OPEN: Final = re.compile(
     r"^(?:vllm[:_]num_requests_(?:waiting|running)|sglang[:_]num_(?:queue|running)_reqs"
     r"|llamacpp[:_]requests_(?:deferred|processing))"
@@ -54,10 +52,8 @@ def open_requests(metrics: str) -> float | None:
 
 
 class _Reading(NamedTuple):
-    in_flight: float | None
-    """The number of requests in flight, or None if it could not be read."""
-    status: int | None
-    """The HTTP status, or None if there was no response."""
+    in_flight: float | None  # None if the number of requests could not be read.
+    status: int | None  # The HTTP status, or None if there was no response.
 
 
 class ModelServer:
@@ -68,10 +64,8 @@ class ModelServer:
         self._url = url
         self._address = Listening("", 0)
         self.reporting: asyncio.Task[None] | None = None
-        self._last_count: float | None = None
-        """The latest number of requests that could be read, if any."""
-        self._problem = ""
-        """The latest problem that was printed."""
+        self._last_count: float | None = None  # The latest number of requests that could be read.
+        self._problem = ""  # The latest one that was printed.
 
     async def wait_until_loaded(self, address: Listening) -> None:
         """Wait while the metrics have status 503, which llama.cpp sends until it has its model."""

@@ -50,20 +50,13 @@ from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
 lazy from waypost._apps.supervisor.local_checks import LocalChecks
 
-_ANY_PORT: Final = 0
-"""Lets the system choose a free port."""
-_ANY_SOURCE: Final = ""
-"""Lets the system choose a connection's source, which is loopback for a loopback destination."""
-_OPENING_S: Final = 0.5
-"""How long to wait for further sockets of a program, which opens them one by one."""
-_BYPASSES_MAX: Final = 100
-"""The number of ports that are reported, which keeps a report small."""
-
-
-_LOOK_S: Final = 0.5
-"""How often to check that the program still listens."""
+_ANY_PORT: Final = 0  # Lets the system choose a free port.
+_ANY_SOURCE: Final = ""  # Lets the system choose, which gives loopback for a loopback destination.
+_OPENING_S: Final = 0.5  # The wait for further sockets of a program, which opens them one by one.
+_BYPASSES_MAX: Final = 100  # Limits the reported ports, which keeps a report small.
+_LOOK_S: Final = 0.5  # How often to check that the program still listens.
+# The pauses between the searches for bypasses grow, as each reads all processes.
 _SCANS: Final = Backoff(base_ms=500, cap_ms=60_000)
-"""The pauses between the searches for bypasses. They grow, as each reads all processes."""
 
 
 class ProxyPort:
@@ -197,8 +190,7 @@ class ProxyThread:
         self._expects_enforcement = expects_enforcement
         self._loop = new_event_loop()
         self._loop.set_exception_handler(LoopErrors())
-        self._inbound: Inbound | None = None
-        """None until ``open`` has created the proxy."""
+        self._inbound: Inbound | None = None  # None until `open` has created the proxy.
 
     def start(self) -> None:
         threading.Thread(target=self._loop.run_forever, name="waypost inbound", daemon=True).start()
@@ -288,31 +280,27 @@ class ProtectedServer(ProgramServer):
         self._open_paths = open_paths
         self._is_deployed = is_deployed
         self._is_in_file = is_in_file
+        # With --mtls-port, the proxy has its own port, so a firewall can close the program's.
+        # An exposed main port is then only a warning, and no error.
         self._may_be_bypassed = port is not None
-        """Whether it is only a warning, and no error, if the program's main port is exposed.
-
-        With ``--mtls-port``, the proxy has its own port, so a firewall can close the program's.
-        """
         self._thread = ProxyThread(expects_enforcement=expects_enforcement)
 
         # The task that controls the proxy
         self._protecting: asyncio.Task[None] | None = None
-        self._wake = asyncio.Event()
-        """Makes ``_protect`` check the program now, instead of after its pause."""
+        self._wake = asyncio.Event()  # Makes `_protect` check the program without its pause.
         self._is_listening = False
-        self._has_stopped_proxy = False
-        """Whether ``stop`` was called, after which the proxy never listens again."""
+        self._has_stopped_proxy = False  # After `stop`, the proxy never listens again.
+        # The setup with which the proxy last began to listen, or None if it never has.
         self._setup: _Setup | None = None
-        """The setup with which the proxy last began to listen, or None if it never has."""
 
         # The registration, in which the proxy takes the program's place
         self._registration: Registration | None = None
+        # The arguments "host" and "port", at which the proxy last began to listen.
         self._proxy_address: dict[str, Any] = {}
-        """The arguments "host" and "port", at which the proxy last began to listen."""
+        # The checks that lead through the proxy, or None if the program has no checks.
         self._relayed_checks: Sequence[Check] | None = None
-        """The checks that lead through the proxy, or None if the program has no checks."""
+        # The program's checks that the proxy runs when a node asks for them.
         self._probes: dict[bytes, Probe] = {}
-        """The program's checks that the proxy runs when a node asks for them."""
 
     @property
     def is_registrable(self) -> bool:

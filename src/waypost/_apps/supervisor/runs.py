@@ -49,24 +49,23 @@ from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
 
+# Matches the time in UTC, which has its own line on a machine in another zone.
 _NEXT_ELAPSE: Final = re.compile(r"(?:Next elapse|\(in UTC\)): \w+ ([\d-]+ [\d:]+) UTC")
-"""Matches the time in UTC, which has its own line on a machine in another zone."""
-_ANALYZE_S: Final = 5.0
-"""The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it."""
 
+_ANALYZE_S: Final = 5.0  # Limits systemd-analyze, which needs milliseconds. Stop signals wait.
+
+# How long the exit waits for a connection, and then for the write, as a deregistration does.
 PATIENCE_S: Final = 1.0
-"""How long the exit waits for a connection, and then for the write, as a deregistration does."""
+# The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s.
 LEASE_MS: Final = 8_000
-"""The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s."""
-REVIEW_S: Final = 10.0
-"""How often a running program checks that the registry has its run.
 
-The registry refuses the run until 'waypost apply' has declared the program, which may happen after
-the start. The interval is shorter than the registry's grace, so the run then arrives before the
-registry would report the worker as missing.
-"""
-RETRY_S: Final = 1.0
-"""The pause after a temporary error, which leaves several attempts within the lease."""
+# How often a running program checks that the registry has its run. The registry refuses the run
+# until `waypost apply` has declared the program, which may happen after the start. The interval is
+# shorter than the registry's grace, so the run then arrives before the registry would report the
+# worker as missing.
+REVIEW_S: Final = 10.0
+
+RETRY_S: Final = 1.0  # After a temporary error. It leaves several attempts within the lease.
 
 
 class TimeLimit:
@@ -77,8 +76,7 @@ class TimeLimit:
         self._timeout_s = value_of(options, "timeout")
         self._drain_s = value_of(options, "drain")
 
-        self.failure = ""
-        """The words that say that the job has exceeded its timeout, or "" if it has not."""
+        self.failure = ""  # Says that the job has exceeded its timeout, or is "" if it has not.
 
     def watch(self, program: Program, stop: Stop) -> None:
         """Begin to count the time of a program that has just started."""
@@ -159,12 +157,10 @@ class Recorder:
 
         self._has_warned = False
         self._is_stopping = False
-        self._has_ended = False
-        """Whether ``end`` has begun, after which the program is never recorded as running."""
+        self._has_ended = False  # Once `end` begins, the program is never recorded as running.
         self._task: asyncio.Task[None] | None = None
         self._link: _Link | None = None
-        self._opened_s = 0.0
-        """The event loop's time at which the link was created."""
+        self._opened_s = 0.0  # The event loop's time at which the link was created.
 
     async def follow(self, start: Start, stop_signal: int, guard: Guard) -> Program | OSError | int:
         """Run the program until it ends, and record its start and its end.

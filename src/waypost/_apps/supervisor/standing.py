@@ -68,32 +68,29 @@ from waypost._client.link.remembered_members import (
 from waypost.errors import WaypostError, with_cause
 from waypost.model import Instance
 
+# See proc_pid_mountinfo(5). `os.path.ismount` misses a mount within one file system.
 _MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
-"""See proc_pid_mountinfo(5). ``os.path.ismount`` misses a mount within one file system."""
+
 _ESCAPE: Final = re.compile(rb"\\([0-7]{3})")
 
-START_WAIT_S: Final = 5.0
-"""How long a start waits for a node that has caught up. It allows for an election."""
-CONNECT_S: Final = 2.0
-"""How long a node may take to accept a connection. TCP repeats its attempt once in that time."""
+START_WAIT_S: Final = 5.0  # A start's wait for a node that has caught up, even in an election.
+CONNECT_S: Final = 2.0  # TCP repeats its attempt once in this time.
+
+# For a handshake or a response. After this time, TCP retransmits so rarely that a new connection is
+# faster than waiting.
 RESPONSE_S: Final = 3.0
-"""How long a handshake or a response may take.
 
-After that time, TCP retransmits so rarely that a new connection is faster than waiting.
-"""
-RETRY_S: Final = 0.5
-"""The pause before an unreachable or stale node is asked again. Such an attempt is cheap."""
-REFUSED_S: Final = 2.0
-"""The pause after a node's refusal, which is longer because it has cost a TLS handshake."""
+RETRY_S: Final = 0.5  # Before an unreachable or stale node is asked again, which is cheap.
+REFUSED_S: Final = 2.0  # The pause after a refusal is longer, as it has cost a TLS handshake.
+
+# Before a former member is asked again. Its address may be somebody else's by now.
 FORMER_S: Final = 60.0
-"""The pause before a former member is asked again. Its address may be somebody else's by now."""
-REPORT_S: Final = 1.0
-"""How long the report of a failed start may delay the next start."""
-LOOK_S: Final = 1.0
-"""How often a stopped program reads its file. A deploy is waiting for it to start."""
 
+REPORT_S: Final = 1.0  # How long the report of a failed start may delay the next start.
+LOOK_S: Final = 1.0  # How often a stopped program reads its file. A deploy is waiting for it.
+
+# Returns the volumes and temporary paths that the program has lost.
 LostPaths = Callable[[], tuple[str, ...]]
-"""Returns the volumes and temporary paths that the program has lost."""
 
 
 def lost_paths(folder: Path, paths: Sequence[str]) -> tuple[str, ...]:
@@ -158,13 +155,11 @@ class _Inquiry:
         self._own = own
         self._lost_paths = lost_paths
         self._server = server
+        # Whether a start waits for a fresh node's answer, so that the nodes are asked often.
         self._wants_fresh = wants_fresh
-        """Whether a start waits for a fresh node's answer, so that the nodes are asked often."""
         self._tasks: list[asyncio.Task[None]] = []
-        self._decided = asyncio.Event()
-        """Set once any node has said "stop", or a fresh node has said "go"."""
-        self.order: _StopOrder | None = None
-        """The latest "stop" of a node, or None if there was none."""
+        self._decided = asyncio.Event()  # Set once any node says "stop", or a fresh node says "go".
+        self.order: _StopOrder | None = None  # The latest "stop" of any node.
 
     def __enter__(self) -> Self:
         try:
@@ -388,12 +383,10 @@ class StandingGuard:
         self._server = server
         self._stop_s = stop_s
         self._lost_paths = lost_paths
+        # The reasons to stop the program, of which the first one counts.
         self._reasons = asyncio.Queue[_StopOrder | _Original]()
-        """The reasons to stop the program, of which the first one counts."""
-        self._is_stopping = False
-        """Whether this guard has begun to stop the program."""
-        self._has_signal = False
-        """Whether a stop signal has arrived."""
+        self._is_stopping = False  # Whether this guard has begun to stop the program.
+        self._has_signal = False  # Whether a stop signal has arrived.
 
     def watch_under_systemd(self, program: Program, stop: Stop) -> Stop:
         """Act like ``watch``, and also kill the program if systemd finds its stop overdue."""

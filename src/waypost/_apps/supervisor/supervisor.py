@@ -37,11 +37,13 @@ from waypost._base.os.supervision import Supervision, children, send_signal
 _SET_DEATH_SIGNAL: Final = 1
 _SET_DUMPABLE: Final = 4
 _SET_SUBREAPER: Final = 36
+
+# The exit code of a check that returned False. Python itself uses 1 or 2.
 _CHECK_REFUSED: Final = 3
-"""The exit code of a check that has returned False. Python itself exits with 1 or 2."""
+
 _Mask = set[int | signal.Signals]
+# Starts the program, with the given replacements for descriptors 1 and 2.
 _Start = Callable[[Mapping[int, int]], "subprocess.Popen[bytes]"]
-"""Starts the program, with the given replacements for descriptors 1 and 2."""
 
 
 def fork_supervisor(

@@ -26,44 +26,29 @@ from waypost._client.admin import request_cluster
 from waypost.errors import Unavailable, WaypostError
 
 LEDGER: Final = "ledger"
-RATE: Final = 100
-"""The number of writes per second.
-
-With one write every 10 ms, pauses can be measured to within 10 ms.
-"""
-WRITE_S_MAX: Final = 15.0
-"""The timeout for one write, including retries.
-
-The timeout is much longer than a leader failover takes, so writes do not fail during a failover.
-"""
+RATE: Final = 100  # Writes per second, so that pauses can be measured to within 10 ms.
+WRITE_S_MAX: Final = 15.0  # Includes retries. It far exceeds a failover, so no write fails in one.
 
 SERVICE: Final = "hello"
+
+# Short, so that if a failover broke a provider's session, the lease would expire during the demo
+# and a check would fail.
 LEASE_S: Final = 3
-"""The lease duration of the providers.
 
-The lease is short, so if a failover broke a provider's session, the lease would expire during the
-demo and a check would fail.
-"""
-WATCHED_S: Final = 2.0
-"""How long to observe the system to confirm that it is stable.
+WATCHED_S: Final = 2.0  # How long to observe that the system is stable: hundreds of calls.
 
-The consumer makes hundreds of calls in this time.
-"""
+# A killed leader's last responses may arrive this late, so writes that are acknowledged within this
+# time do not show that the cluster has recovered.
 LAST_RESPONSES_S: Final = 0.02
-"""The time after the leader is killed during which its last responses may still arrive.
 
-Writes that are acknowledged within this time do not show that the cluster has recovered.
-"""
+# A member that lags by this many log entries counts as caught up, because it is always a few behind
+# while writes continue.
 LAG_MAX: Final = 5
-"""The number of log entries by which a member may lag and still count as caught up.
 
-Some lag must be allowed, because a member is always a few entries behind while writes continue.
-"""
+# The longest acceptable pause in writes during a failover. It allows several elections on a slow
+# machine.
 GAP_S_MAX: Final = 3.0
-"""The longest acceptable pause in writes during a failover.
 
-The limit leaves time for several leader elections on a slow machine.
-"""
 NEXT: Final = """
 Next steps:
   waypost demo console                                               Kill the leader yourself
@@ -78,8 +63,7 @@ class _LedgerWriter:
 
     def __init__(self, registry: waypost.Registry) -> None:
         self._registry = registry
-        self.acknowledged: set[str] = set()
-        """The instance ids of the acknowledged writes."""
+        self.acknowledged: set[str] = set()  # Instance ids.
         self.failed: list[str] = []
         self._times: list[float] = []
         self._is_over = False

@@ -22,11 +22,9 @@ from waypost._cli.demo.screen import DemoScreen
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost.errors import WaypostError
 
-AWAY_S: Final = 10.0
-"""How long a killed node stays down before it is restarted.
+AWAY_S: Final = 10.0  # A killed node stays down long enough to be seen in the console.
 
-The delay gives the user time to see the outage in the console.
-"""
+# For each service: the latency of each instance in milliseconds, and the services that it calls.
 SHOP: Final = {
     "web": ((5, 5), ("orders", "search")),
     "orders": ((20, 20, 70), ("billing", "stock")),
@@ -34,11 +32,6 @@ SHOP: Final = {
     "billing": ((30, 30), ()),
     "stock": ((10, 10, 10), ()),
 }
-"""The services of the sample shop.
-
-Each service name maps to a pair: the latency of each instance in milliseconds, and the names of the
-services that it calls.
-"""
 
 
 async def run_playground(screen: DemoScreen, processes: DemoProcesses, _directory: str) -> None:

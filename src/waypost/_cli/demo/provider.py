@@ -18,8 +18,7 @@ from typing import Final
 import waypost
 
 HOST: Final = "127.0.0.1"
-FAULTY: Final = "1.1"
-"""The version that fails every third call, although it reports itself as healthy."""
+FAULTY: Final = "1.1"  # This version fails every third call, but reports itself as healthy.
 
 
 def serve_http(name: bytes, statuses: tuple[int, ...]) -> int:

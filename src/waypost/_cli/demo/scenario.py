@@ -30,39 +30,22 @@ from waypost._client.registry import Registry
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
+
+# Round robin spreads calls evenly, so uneven shares show a real problem, except in slow start.
 POLICY: Final = "round_robin"
-"""The demo's load balancing policy.
 
-Round robin spreads calls evenly, so uneven shares indicate a real problem, except in slow start.
-"""
-LEASE_S: Final = 3
-"""The lease duration of the providers.
+LEASE_S: Final = 3  # Short, because one step waits for a full lease.
 
-One step of the demo waits for a full lease period, so a short lease keeps the demo fast.
-"""
+# How soon the consumer must stop calling a killed provider. It is shorter than the lease, so the
+# check passes only if the failure is detected before the lease expires.
 NOTICED_S_MAX: Final = 1.0
-"""The maximum time that the consumer may take to stop calling a killed provider.
 
-The limit is shorter than the lease, so the check passes only if the failure is detected before the
-lease expires.
-"""
-WATCHED_S: Final = 2.0
-"""How long to observe the system to confirm that it is stable.
-
-The consumer makes hundreds of calls in this time.
-"""
-SHARE_MIN: Final = 0.4
-"""The minimum fraction of calls that each of the two providers must receive.
-
-An even split is 0.5. The threshold is lower to allow for random variation.
-"""
+WATCHED_S: Final = 2.0  # How long to observe that the system is stable: hundreds of calls.
+SHARE_MIN: Final = 0.4  # Of the calls, for each of two providers. It allows for random variation.
 VERSION: Final = "1.0"
-ROLLBACK_S_MAX: Final = 60.0
-"""How long to wait for the rollback, which usually takes about ten seconds."""
-PROXY_CALLS: Final = 50
-"""The number of calls through the proxy, which is enough to reach every instance that it uses."""
-_IDLE_S: Final = 0.1
-"""How long after its last call a drained provider is taken to have no calls in flight."""
+ROLLBACK_S_MAX: Final = 60.0  # A rollback usually takes about ten seconds.
+PROXY_CALLS: Final = 50  # Enough to reach every instance that the proxy uses.
+_IDLE_S: Final = 0.1  # This long after its last call, a drained provider is taken to be idle.
 NEXT: Final = """
 Next steps:
   waypost serve --data-dir ./registry          Start your own registry

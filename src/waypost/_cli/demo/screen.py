@@ -13,23 +13,10 @@ from rich.text import Text
 
 from waypost._cli.demo.traffic import Traffic
 
-WINDOW_S: Final = 1.0
-"""The period over which call rates and traffic shares are computed.
-
-If you change this value, also update the label "in the last second" in the display.
-"""
-_FRAME_S: Final = 0.1
-"""The refresh interval on a terminal. Ten frames per second look smooth and cost little CPU."""
-_LINE_S: Final = 1.0
-"""The interval between traffic summaries when the output is piped.
-
-The interval equals ``WINDOW_S``, so each call is counted in exactly one summary.
-"""
-_BAR_CELLS: Final = 40
-"""The width of a full traffic bar in characters.
-
-At this width, the bar and its labels fit on an 80-column terminal.
-"""
+WINDOW_S: Final = 1.0  # For call rates and shares. The label "in the last second" must match.
+_FRAME_S: Final = 0.1  # On a terminal. Ten frames per second look smooth and cost little CPU.
+_LINE_S: Final = 1.0  # In a pipe. It equals WINDOW_S, so each call is in exactly one summary.
+_BAR_CELLS: Final = 40  # The bar and its labels fit on an 80-column terminal.
 
 
 class DemoScreen:
@@ -39,8 +26,7 @@ class DemoScreen:
         self._console = Console(highlight=False, soft_wrap=True)
         self._measured: list[tuple[str, str]] = []
         self.checks = 0
-        self.broken: list[str] = []
-        """The descriptions of the failed checks."""
+        self.broken: list[str] = []  # The descriptions of the failed checks.
 
     def act(self, title: str) -> None:
         """Print the heading of a new step."""

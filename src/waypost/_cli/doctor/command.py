@@ -42,8 +42,8 @@ from waypost._client.settings.extras import require_server
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import Denied, TimedOut, Unauthenticated, WaypostError
 
+# The timeout for a node's part. It is long, because an overloaded node is of most interest.
 _PART_S: Final = 15.0
-"""The timeout for a node's part. It is long, because an overloaded node is of most interest."""
 
 _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red"}
 
@@ -107,10 +107,8 @@ def doctor(
 
 
 class _Target(NamedTuple):
-    members: str | None
-    """The nodes to query, in the format of ``--cluster``, or None if no node is known."""
-    registry: ConnectionString | None
-    """The connection string that supplies the credentials, if there is one."""
+    members: str | None  # The nodes to query, as in --cluster, or None if none is known.
+    registry: ConnectionString | None  # Supplies the credentials.
 
 
 def _target(cluster: str | None, data_dir: Path | None, secret_file: str | None) -> _Target:

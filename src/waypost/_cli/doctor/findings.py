@@ -4,17 +4,12 @@ from typing import Literal
 
 import msgspec
 
+# "note" is informational, "poor" works but is likely to cause problems, and "bad" must be fixed.
 State = Literal["good", "note", "poor", "bad"]
-"""The severity of a finding.
-
-``note`` is informational, ``poor`` works but is likely to cause problems, and ``bad`` must be
-fixed.
-"""
 
 
 class Finding(msgspec.Struct, frozen=True):
     check: str
     state: State
     what: str
-    remedy: str = ""
-    """The suggested fix, or empty if there is none."""
+    remedy: str = ""  # Empty if there is no fix to suggest.

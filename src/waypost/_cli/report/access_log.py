@@ -28,29 +28,24 @@ from waypost._base.protocol.reports.traffic import bucket_of, upper_bound_s
 from waypost.errors import Invalid
 from waypost.model import validate_service
 
-ROUTERS_MAX: Final = 10_000
-"""The number of Traefik's routers whose service is remembered. Few gateways have more."""
-_PROVIDERS: Final = ("http", "consulcatalog")
-"""The providers through which Traefik gets its services from Waypost."""
-_UPGRADED: Final = 101
-"""The HTTP status with which a WebSocket begins."""
+ROUTERS_MAX: Final = 10_000  # Traefik's routers to remember. Few gateways have more.
+_PROVIDERS: Final = ("http", "consulcatalog")  # Traefik gets Waypost's services through these.
+_UPGRADED: Final = 101  # The HTTP status with which a WebSocket begins.
+# Replaces a logged 0.000, which would otherwise look ten times faster than 0.001.
 _NGINX_SECONDS_MIN: Final = 0.0005
-"""The latency for a logged 0.000, which would otherwise look ten times faster than 0.001."""
+# nginx logs this separator after an internal redirect, such as that of `error_page`.
 _NGINX_GROUPS: Final = re.compile(r" : ?")
-"""The separator that nginx logs after an internal redirect, such as that of ``error_page``."""
 
 _Value = str | float | None
 
+# Older lines are ignored, because they would look like a burst of traffic now, and could decide a
+# rollout. The limit allows for a log that is flushed every few seconds.
 AGE_S_MAX: Final = 30
-"""The age above which a line is ignored. It allows for a log that is flushed every few seconds.
 
-Old lines would look like a burst of traffic now, and could decide a rollout.
-"""
-COUNTERS_MAX: Final = 20_000
-"""The number of different results in one period, which is enough for about 1,000 instances."""
+COUNTERS_MAX: Final = 20_000  # Different results in one period, enough for about 1,000 instances.
 
+# An attempt's service, address, status and latency bucket, and whether it was retried.
 _Key = tuple[str, str, int | str, int | None, bool]
-"""An attempt's service, address, status and latency bucket, and whether it was retried."""
 
 
 class LoggedAttempt(NamedTuple):
@@ -95,8 +90,8 @@ _decode: Final = msgspec.json.Decoder(_Line).decode
 
 class LogParser:
     def __init__(self) -> None:
+        # The service that each of Traefik's routers last used, for lines that name no service.
         self._services_by_router: dict[str, str] = {}
-        """The service that each of Traefik's routers last used, for lines that name no service."""
 
     def parse(self, text: bytes) -> tuple[float, list[LoggedAttempt]]:
         """Return the Unix time at which a request ended, and its attempts on Waypost's services.
@@ -260,10 +255,9 @@ class LogCounts:
     """The attempts since the last report, and the lines since the start."""
 
     def __init__(self, now_s: float) -> None:
+        # The number of lines by their result. "other" lines concern no service.
         self.lines: dict[str, int] = dict.fromkeys(("counted", "other", "old", "bad", "dropped"), 0)
-        """The number of lines by their result. "other" lines concern no service."""
-        self.why_bad = ""
-        """The problem of the latest bad line."""
+        self.why_bad = ""  # The problem of the latest bad line.
         self._parser = LogParser()
         self._attempts = Counter[_Key]()
         self._began_s = now_s

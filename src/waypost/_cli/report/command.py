@@ -28,14 +28,14 @@ from waypost._client.core import ClientCore
 from waypost._client.registry import core_of
 from waypost.errors import Denied, WaypostError, redacted, with_cause
 
-POLL_S: Final = 0.05
-"""How long the command sleeps when no line is waiting. The lines of that time form one batch."""
+POLL_S: Final = 0.05  # The sleep when no line is waiting. The lines of that time form one batch.
+# A report waits this long for a node, which covers a failover. A later one would mislead.
 SEND_S: Final = 5.0
-"""How long a report waits for a node, which is enough for a failover. A later one would mislead."""
+
+# How long to read on after a signal. Traefik takes up to 10 s to finish its requests.
 LINGER_S: Final = 15.0
-"""How long the command reads on after a signal. Traefik takes up to 10 s to finish its requests."""
-WARN_S: Final = 60.0
-"""The interval between two warnings about the same problem, which keeps the log short."""
+
+WARN_S: Final = 60.0  # Between two warnings about the same problem, which keeps the log short.
 
 
 @click.command()
@@ -74,14 +74,12 @@ class _Reporter:
         self._counts = LogCounts(time.time())
         self._consumer = os.environ.get("WAYPOST_SERVICE", "")[:CONSUMER_CHARS_MAX] or "gateway"
         self._warnings = LogLimit(1, WARN_S)
+        # The numbers of lines at the time of the latest warning about each kind.
         self._explained = dict(self._counts.lines)
-        """The numbers of lines at the time of the latest warning about each kind."""
         self._interval_s = REPORT_S
-        self._stops_s = float("inf")
-        """The monotonic time at which to stop reading. It is infinite until a signal arrives."""
+        self._stops_s = float("inf")  # The monotonic time to stop reading, which a signal sets.
         self._unsent = 0
-        self._error: WaypostError | None = None
-        """The reason why the latest report was not sent."""
+        self._error: WaypostError | None = None  # Why the latest report was not sent.
         self._has_warned_of_error = False
 
     async def run(self, server: str, namespace: str | None) -> None:

@@ -12,22 +12,17 @@ from contextlib import suppress
 from typing import Final
 lazy import fcntl
 
-BUFFER_BYTES_MAX: Final = 16 << 20
-"""The size of the unprocessed lines, which is about 20,000 of Traefik's."""
-LINE_BYTES_MAX: Final = 256 << 10
-"""The length above which a line may be dropped. A line is only longer if it has huge headers."""
-_READ_BYTES: Final = 1 << 20
-"""The size of one read and of the pipe, which is the most that Linux allows by default."""
-_CHUNK_OVERHEAD_BYTES: Final = 64
-"""The memory that a chunk uses in addition to its lines."""
+BUFFER_BYTES_MAX: Final = 16 << 20  # Of unprocessed lines: about 20,000 of Traefik's.
+LINE_BYTES_MAX: Final = 256 << 10  # A longer line may be dropped. Only huge headers cause one.
+_READ_BYTES: Final = 1 << 20  # Also the pipe's size, and the most that Linux allows by default.
+_CHUNK_OVERHEAD_BYTES: Final = 64  # The memory that a chunk uses in addition to its lines.
 
 
 class LineReader:
     """The lines of a file descriptor that have not been processed yet."""
 
     def __init__(self, descriptor: int) -> None:
-        self.has_ended = False
-        """Whether the input has ended. Lines may still be waiting."""
+        self.has_ended = False  # Whether the input has ended. Lines may still be waiting.
         self._descriptor = descriptor
         self._chunks = deque[bytes]()
         self._size = self._dropped = 0

@@ -46,25 +46,23 @@ from waypost._client.settings.variables import (
 from waypost.integrations._instrument.program import RUN_VARIABLE, python_path
 lazy from waypost._apps.file.local_programs import LocalProgram
 
+# These settings are passed as variables, so that they also apply to the program's own clients.
 _VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
-"""These settings are passed as variables, so that they also apply to the program's own clients."""
-_NO_SERVICE: Final = " "
-"""The value of ``RUN_VARIABLE`` for a program that is instrumented, but not registered.
 
-It is not empty, because ``waypost.pth`` takes an empty value for a process outside ``waypost run``.
-"""
+# The value of RUN_VARIABLE for a program that is instrumented, but not registered. It is not empty,
+# because `waypost.pth` takes an empty value for a process outside `waypost run`.
+_NO_SERVICE: Final = " "
+
+# Tells our `sitecustomize` that the program's own Python does not need Waypost.
 _OPTIONAL_VARIABLE: Final = "_WAYPOST_OPTIONAL"
-"""Tells our ``sitecustomize`` that the program's own Python does not need Waypost."""
 
 
 class Launch(NamedTuple):
     """A program that is ready to start."""
 
     command: Sequence[str]
-    env: Mapping[str, str]
-    """The variables to add to the program's environment."""
-    directory: Path | None
-    """The working directory, or None to inherit that of this process."""
+    env: Mapping[str, str]  # Added to the program's environment.
+    directory: Path | None  # None inherits the working directory of this process.
     upstreams: Sequence[Upstream]
 
     @property
@@ -208,10 +206,8 @@ def _open_upstreams(
 
 
 class _UpstreamArgument(NamedTuple):
-    text: str
-    """Either ``SERVICE:PORT``, or the name of a variable."""
-    port_variable: str | None
-    """The variable that holds the port, if the variable ``text`` holds only a host."""
+    text: str  # Either SERVICE:PORT, or the name of a variable.
+    port_variable: str | None  # Holds the port, if the variable `text` holds only a host.
 
 
 def _pair_hosts_with_ports(

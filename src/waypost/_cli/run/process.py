@@ -75,17 +75,13 @@ type _FileEntry = LocalProgram
 class Invocation(NamedTuple):
     """The program that ``waypost run`` was asked to run, and its settings."""
 
-    service: str | None
-    """The name to register, or None if the program only calls services."""
+    service: str | None  # None if the program only calls services, and is not registered.
     command: Sequence[str]
-    options: Mapping[str, Any]
-    """The program's options, with the values of ``--server`` and ``--namespace``."""
-    stop_signal: int
-    """The number of ``--stop-signal``, or 0 if the option is not set."""
-    file_entry: _FileEntry | None = None
-    """The entry of ``--file`` that describes the program, or None without that option."""
+    options: Mapping[str, Any]  # Including the values of --server and --namespace.
+    stop_signal: int  # 0 without --stop-signal.
+    file_entry: _FileEntry | None = None  # None without --file.
+    # The file in which a deploy accepts the program's version, or None for a run by hand.
     confirmation: Path | None = None
-    """The file in which a deploy accepts the program's version, or None for a run by hand."""
 
     @property
     def is_deployed(self) -> bool:

@@ -58,10 +58,8 @@ class _Command(Events):
         self._has_program = isinstance(server, ProgramServer)
         # A program owns stdout, so 'waypost run' prints JSON there only if --json asks for it.
         self._is_json = is_json_chosen() if self._has_program else not output.is_for_people()
-        self._has_started = False
-        """Whether systemd has been told that the command is ready."""
-        self._signal = 0
-        """The latest stop signal, or 0 if none has arrived."""
+        self._has_started = False  # Whether systemd has been told that the command is ready.
+        self._signal = 0  # The latest stop signal, or 0 if none has arrived.
 
     def updated(self) -> None:
         # Tell systemd at the first update, even if the instance is not ready yet. A unit must also
@@ -98,8 +96,8 @@ class RegisterCommand(_Command):
     def __init__(self, settings: InstanceSettings, ready_socket: socket.socket | None) -> None:
         server = Server(settings, Listening("", settings.get("port")))
         super().__init__(server, ready_socket)
+        # Without a lease, the command can exit after registering the instance.
         self._is_permanent = settings.get("ttl") == 0
-        """Whether the instance has no lease, so that the command can exit after registering it."""
         self._error: WaypostError | None = None
 
     async def run(self) -> None:

@@ -22,8 +22,8 @@ lazy from waypost._cli.serve.install import install
 _PREFIX: Final = "WAYPOST_SERVE_"
 FILE: Final = Path("waypost.toml")
 _DECLARATIONS: Final = ("services", "workers", "jobs", "identities", "trust")
+# The key in `Context.meta` for the options to save. It is present only with --install.
 _INSTALL_OPTIONS: Final = "waypost.install"
-"""The key in ``Context.meta`` for the options to save. It is present only with ``--install``."""
 
 
 class InstallableCommand(GroupedCommand):

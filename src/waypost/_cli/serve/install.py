@@ -52,12 +52,14 @@ UNIT_FILE: Final = Path("/etc/systemd/system") / UNIT
 CONFIG_FILE: Final = Path("/etc/waypost/waypost.toml")
 SECRET_FILE: Final = CONFIG_FILE.with_name("cluster-secret")
 JOIN_FILE: Final = Path("/run/waypost-join")
-READY_S: Final = 60.0
-"""How long a node may take to start and join. It covers three attempts to redeem an invite."""
+READY_S: Final = 60.0  # For a node to start and join. It covers three attempts to redeem an invite.
+
+# The wait for a node of a new --cluster, whose other members may start much later.
 _FORMING_S: Final = 10.0
-"""How long to wait for a node of a new ``--cluster``, whose other members may start much later."""
-_POLL_S: Final = 0.2
-"""The time between two looks at a starting node. It is well below the unit's ``RestartSec``."""
+
+_POLL_S: Final = 0.2  # Well below the unit's RestartSec.
+
+# The options that cannot be installed, each with the rest of its error message.
 _REFUSED: Final = {
     "config": "reads only /etc/waypost/waypost.toml. Edit that file, or pass the options.",
     "in-memory": "always stores its data on disk. Remove --in-memory.",
@@ -66,7 +68,7 @@ _REFUSED: Final = {
     "accept-data-loss": "must not discard data at every start. Stop it, and run 'sudo -u waypost "
     "waypost serve --config /etc/waypost/waypost.toml --accept-data-loss' once.",
 }
-"""The options that cannot be installed, each with the rest of its error message."""
+
 _UNIT_TEXT: Final = """\
 # 'waypost serve --install' replaces this file. Make changes with 'systemctl edit waypost'.
 [Unit]

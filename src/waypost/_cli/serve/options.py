@@ -27,8 +27,7 @@ DNS_PORT: Final = 8600
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?")
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
 _FILE: Final = click.Path(exists=True, dir_okay=False)
-_LIMIT_END: Final = 1 << 53
-"""Every limit must be below this number, up to which a float represents all integers exactly."""
+_LIMIT_END: Final = 1 << 53  # Limits must be below this, up to which a float holds all integers.
 
 
 def read_address(text: str) -> tuple[str, int]:
@@ -304,6 +303,8 @@ API_OPTIONS: Final = (
         "shown in the error of a failed log entry.",
     ),
 )
+
+# The options under each heading of the help. The everyday options have none, and come first.
 _HELP_GROUPS: Final = {
     "Cluster": "--name --cluster --learner --engine",
     "Backups and repair": "--backup-dir --backup-every --accept-data-loss --shut-out",
@@ -315,13 +316,13 @@ _HELP_GROUPS: Final = {
     "Your own etcd": "--etcd --etcd-prefix --etcd-ca --etcd-cert --etcd-key --etcd-user "
     "--etcd-password-file",
 }
-"""The options under each heading of the help. The everyday options have none, and come first."""
+
+# By the name of the extension's API.
 _EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
     name: extensions.load(name, api.options)
     for name, api in extensions.apis().items()
     if api.options
 }
-"""The options that each extension adds to ``serve``, by the name of its API."""
 
 
 def with_extensions(command: click.Command) -> click.Command:

@@ -43,22 +43,15 @@ from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance
 lazy from waypost._cli.up.registry import LocalRegistry
 
-FAILED: Final = 1
-"""The exit code if a program has failed or was never ready."""
-
-_BUSY_POLL_S: Final = 0.02
-"""How often to look at the replicas while they start or stop."""
-
-_IDLE_POLL_S: Final = 0.2
-"""How often to look at the replicas while the application runs."""
-
-_WORKER_START_S: Final = 1.0
-"""How long a worker must run to count as started. It has no port that could show that."""
-
-_REMINDER_S: Final = 5.0
-"""The time between two lines about the programs that the command is waiting for."""
+FAILED: Final = 1  # The exit code if a program has failed or was never ready.
+_BUSY_POLL_S: Final = 0.02  # While replicas start or stop.
+_IDLE_POLL_S: Final = 0.2  # While the application runs.
+_WORKER_START_S: Final = 1.0  # A worker has no port, so it counts as started after this time.
+_REMINDER_S: Final = 5.0  # Between two lines about the programs that are still awaited.
 
 _COLORS: Final = "cyan", "green", "yellow", "magenta", "blue"
+
+# The variables of the user's shell that must not apply to this application.
 _IGNORED_VARIABLES: Final = (
     "WAYPOST",
     "WAYPOST_SERVICE",
@@ -70,7 +63,6 @@ _IGNORED_VARIABLES: Final = (
     variables.REGISTER_VARIABLE,
     variables.VERSION_VARIABLE,
 )
-"""The variables of the user's shell that must not apply to this application."""
 
 
 class _UpCommand(click.Command):

@@ -36,8 +36,7 @@ from waypost.errors import Invalid
 class _Group(NamedTuple):
     """Variables that the command gets together or not at all, such as a host and its port."""
 
-    key: str
-    """The key under which the variables are written in the file: "env" or "upstreams"."""
+    key: str  # Where the file has the variables: "env" or "upstreams".
     values: tuple[tuple[str, str], ...]
 
     @property

@@ -19,16 +19,16 @@ from time import monotonic
 from typing import Final
 lazy import termios
 
+# Longer lines are split, so an endless one cannot fill the memory.
 _LINE_CHARS_MAX: Final = 64 << 10
-"""The length at which a line is split, so that an endless line cannot fill the memory."""
+
+# A line without an end, such as a prompt or a progress bar, is shown after this time.
 _UNFINISHED_S: Final = 1.0
-"""How long to wait before showing a line without an end, such as a prompt or a progress bar."""
-_COLUMNS_MIN: Final = 40
-"""The width below which wrapped lines are easier to read than a program's own layout."""
+
+_COLUMNS_MIN: Final = 40  # Below this width, wrapped lines read better than a program's own layout.
 _STDERR: Final = 2
 _COLOR: Final = re.compile(r"\x1b\[[0-9;:]*m")
-_REDRAW: Final = re.compile(r"\r|\x1b\[[01]?G")
-"""Matches a move to the first column."""
+_REDRAW: Final = re.compile(r"\r|\x1b\[[01]?G")  # A move to the first column.
 _CONTROL: Final = re.compile(
     rf"({_COLOR.pattern})"
     r"|\x1b\[[0-?]*[ -/]*[@-~]?"  # A control sequence, such as a move of the cursor.
@@ -63,12 +63,10 @@ class ProgramOutput:
         self._read_end, self.descriptor = _open_terminal() or os.pipe()
         self.is_terminal = sys.platform != "win32" and os.isatty(self.descriptor)
         self._lock = threading.Lock()
-        self._unfinished = ""
-        """The text after the latest newline that has not been shown yet."""
-        self._due_s = inf
-        """When to show that text even without a newline. It is infinite if there is no text."""
+        self._unfinished = ""  # The text after the latest newline that has not been shown yet.
+        self._due_s = inf  # When to show that text anyway. It is infinite if there is none.
+        # Whether the start of the current line was shown before its newline arrived.
         self._has_shown_start = False
-        """Whether the start of the current line was shown before its newline arrived."""
         self._is_open = True
         self.refresh()
         self._reader = threading.Thread(target=self._read, daemon=True)

@@ -21,8 +21,8 @@ from waypost._cli.up.program_output import ProgramOutput
 from waypost._cli.up.standby import Standby, fork_standby
 from waypost._cli.up.workspace import Workspace
 
+# On a terminal, a program such as git would start a pager, which waits for a key forever.
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
-"""On a terminal, a program such as git would start a pager, which waits for a key forever."""
 
 
 def say(prefix: str, text: str) -> None:

@@ -27,6 +27,7 @@ import msgspec
 from waypost._base.os.supervision import status_of
 from waypost._cli.main import main
 
+# The modules that `waypost run` imports on demand.
 SHARED_MODULES: Final = (
     "waypost._apps.file.environments",
     "waypost._client.calls.balancer",
@@ -45,9 +46,8 @@ SHARED_MODULES: Final = (
     "resource",
     "uvloop",
 )
-"""The modules that ``waypost run`` imports on demand."""
-_Order = tuple[list[bytes], dict[bytes, bytes]]
-"""The arguments and the variables with which a waiting child runs."""
+
+_Order = tuple[list[bytes], dict[bytes, bytes]]  # A waiting child's arguments and variables.
 
 # Import them now, before any fork. The workspace's process, which is forked first, then shares
 # them too.
