@@ -8,13 +8,12 @@ import time
 from contextlib import suppress
 from typing import Final
 
+# CPython for Windows raises ValueError if `select` gets more than 512 sockets in a list.
 _SOCKETS_PER_CALL: Final = 500
-"""CPython for Windows raises ``ValueError`` if ``select`` gets more than 512 sockets in a list."""
-_POLL_S: Final = 0.001
-"""The pause between two passes over more sockets than one call can wait for.
 
-It is added to the latency of a request, so it is the shortest sleep that Windows offers.
-"""
+# The pause between two passes over more sockets than one call can wait for. It adds to the latency
+# of a request, so it is the shortest sleep that Windows offers.
+_POLL_S: Final = 0.001
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

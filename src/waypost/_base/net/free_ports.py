@@ -13,16 +13,12 @@ from typing import Final
 
 FIRST: Final = 20_000
 LAST: Final = 32_000
+
+# Only every second block of ports is used: 20000-20999, 22000-22999 and so on. A node may serve
+# Nacos gRPC on its HTTP port plus 1000, so the blocks in between must stay free.
 _BLOCK_SIZE: Final = 1000
-"""Only every second block of ports is used: 20000-20999, 22000-22999 and so on.
 
-A node may serve Nacos gRPC on its HTTP port plus 1000, so the blocks in between must stay free.
-"""
-_RESERVED_MAX: Final = 64
-"""The maximum number of port reservations to keep.
-
-Each reservation uses a file descriptor, so the oldest reservations are released beyond this limit.
-"""
+_RESERVED_MAX: Final = 64  # Each reservation uses a file descriptor, so the oldest are released.
 _reserved: deque[socket.socket] = deque()
 
 

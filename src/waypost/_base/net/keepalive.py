@@ -21,12 +21,11 @@ import sys
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-SOCKET_ERRORS: Final = OSError, ValueError
-"""The errors of a transport's socket. uvloop raises ``ValueError`` after the transport closes."""
+SOCKET_ERRORS: Final = OSError, ValueError  # uvloop raises ValueError after the transport closes.
+# How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s.
 SILENCE_S: Final = 27
-"""How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s."""
-_UNANSWERED_MIN: Final = 2
-"""One unanswered packet proves nothing, because it may have just been sent."""
+_UNANSWERED_MIN: Final = 2  # One unanswered packet proves nothing: it may have just been sent.
+# The fields of `struct tcp_info` that this module reads. An "x" skips a byte.
 _TCP_INFO: Final = struct.Struct(
     "=2x"
     "B"  # tcpi_retransmits: the unanswered retransmissions
@@ -37,41 +36,35 @@ _TCP_INFO: Final = struct.Struct(
     "I"  # tcpi_last_data_recv: the milliseconds since the peer's last data
     "I"  # tcpi_last_ack_recv: the milliseconds since the peer's last acknowledgment
 )
-"""The fields of ``struct tcp_info`` that this module reads. An "x" skips a byte."""
-UNACKNOWLEDGED_S: Final = 5
-"""The silence after which ``is_unacknowledged`` reports a peer."""
-_TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
-"""The option that limits the retransmission timeout, from Linux 6.15.
+UNACKNOWLEDGED_S: Final = 5  # The silence after which `is_unacknowledged` reports a peer.
 
-Without it, the probes of a peer that has stopped reading are up to 120 s apart.
-"""
+# The option that limits the retransmission timeout, from Linux 6.15. Without it, the probes of a
+# peer that has stopped reading are up to 120 s apart.
+_TCP_RTO_MAX_MS: Final = 44 if sys.platform == "linux" else None
+
 _RTO_MAX_MS_DEFAULT: Final = 120_000
+# The idle time before the first probe. macOS calls the option TCP_KEEPALIVE.
 _TCP_KEEPIDLE: Final = getattr(socket, "TCP_KEEPIDLE", None) or getattr(
     socket, "TCP_KEEPALIVE", None
 )
-"""The idle time before the first probe. macOS calls the option ``TCP_KEEPALIVE``."""
 
 
 class _TcpOption(NamedTuple):
     """A socket option, with its values for a usual and for a patient connection."""
 
-    number: int | None
-    """None if this system lacks the option."""
+    number: int | None  # None if this system lacks the option.
     usual: int
     patient: int
 
 
+# Probes give up after 29 s, or after two hours for a patient connection. The silence counts from
+# the last acknowledgment, so frequent probes let a connection survive a longer interruption.
 _OPTIONS: Final = (
     _TcpOption(_TCP_KEEPIDLE, usual=5, patient=15),
     _TcpOption(getattr(socket, "TCP_KEEPINTVL", None), usual=2, patient=60),
     _TcpOption(getattr(socket, "TCP_KEEPCNT", None), usual=12, patient=120),
     _TcpOption(_TCP_RTO_MAX_MS, usual=5_000, patient=_RTO_MAX_MS_DEFAULT),
 )
-"""With these options, probes give up after 29 s, or after two hours for a patient connection.
-
-The silence counts from the last acknowledgment, so frequent probes let a connection survive a
-longer interruption.
-"""
 
 
 class _Counters(NamedTuple):
@@ -90,10 +83,9 @@ class Keepalive:
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
-        self._wait_s = 0
-        """The seconds until the counters are read again. No peer can expire before then."""
+        self._wait_s = 0  # Until the counters are read again. No peer can expire before then.
+        # The mode for which the socket's options are set, or None before the first check.
         self._is_patient: bool | None = None
-        """The mode for which the socket's options are set, or None before the first check."""
 
     def has_expired(self, *, is_patient: bool) -> bool:
         """Return True if the peer has vanished. Call this method every second."""

@@ -27,8 +27,8 @@ _END = 0
 _BEGIN = 0xFFFFFFFF
 END_FRAME: Final = HEADER.pack(_END)
 BEGIN_FRAME: Final = HEADER.pack(_BEGIN)
+# How long a closed use waits for the peer's end. Most programs close as soon as they see ours.
 _END_S: Final = 2.0
-"""How long a closed use waits for the peer's end. Most programs close as soon as they see ours."""
 
 
 class ReusableTls(Connection):
@@ -50,8 +50,7 @@ class ReusableTls(Connection):
     """
 
     spare_s_max: float
-    _first: asyncio.Protocol
-    """The protocol of the first use, from ``start`` until ``connection_made``."""
+    _first: asyncio.Protocol  # Of the first use, from `start` until `connection_made`.
 
     def __init__(self, open_connections: Connections, tls: TlsTransport) -> None:
         """Prepare the protocol for a completed handshake. ``start`` connects it."""
@@ -59,16 +58,11 @@ class ReusableTls(Connection):
         self._tls = tls
         self._expires_at = ssl.cert_time_to_seconds(tls.peer_certificate["notAfter"])
         self._use: _Use | None = None
-        self._is_sending = False
-        """Whether this side has yet to end its output of the latest use."""
-        self._is_receiving = False
-        """Whether the peer has yet to end its output of the latest use."""
-        self._closed_at_s = 0.0
-        """The time at which the latest use was closed."""
-        self._header = b""
-        """The start of a header whose rest has not arrived."""
-        self._missing = 0
-        """The number of bytes of the current frame that have not arrived."""
+        self._is_sending = False  # This side has yet to end its output of the latest use.
+        self._is_receiving = False  # The peer has yet to end its output of the latest use.
+        self._closed_at_s = 0.0  # When the latest use was closed.
+        self._header = b""  # The start of a header whose rest has not arrived.
+        self._missing = 0  # The bytes of the current frame that have not arrived.
 
     @abstractmethod
     def on_spare(self) -> None:
@@ -282,8 +276,8 @@ class _Use(asyncio.Transport):
         self.protocol = protocol
         self._connection: ReusableTls | None = connection
         self._tls: TlsTransport | None = tls
+        # The transport below `_tls`. `is_closing` asks it directly, which saves a call.
         self._tcp: asyncio.Transport | None = tls.get_extra_info(TCP_TRANSPORT)
-        """The transport below ``_tls``. ``is_closing`` asks it directly, which saves a call."""
         self._can_write = True
 
     def detach(self) -> None:

@@ -22,8 +22,8 @@ class TunnelEnd(Connection):
         self.input = b""
         self.is_lost = False
         self.is_broken = False
+        # The other end, to which input is written directly, or None to use `Tunnel.copy`.
         self.sink: TunnelEnd | None = None
-        """The other end, to which input is written directly, or None to use ``Tunnel.copy``."""
 
     @staticmethod
     def taking_over(old: Connection, unparsed: bytes) -> TunnelEnd:

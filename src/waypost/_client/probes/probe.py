@@ -22,11 +22,8 @@ from waypost._client.probes.dialing import NotDialled, ProbeDialer
 from waypost._client.probes.probe_result import ProbeResult
 lazy from waypost._client.probes.script_probe import Scripts
 
+# Ends redirect loops. Go's HTTP client, which Consul uses, has the same limit.
 REDIRECTS_MAX: Final = 10
-"""The maximum number of redirects per probe, which prevents endless redirect loops.
-
-The value matches the limit of Go's HTTP client, which Consul uses.
-"""
 
 
 class ResponseReader(Protocol):
@@ -49,21 +46,16 @@ class _Server(NamedTuple):
     """A server that has responded to a request."""
 
     host: str
-    address: str
-    """The IP address that ``host`` was resolved to."""
+    address: str  # The IP address that `host` was resolved to.
 
 
 class _Progress(msgspec.Struct):
     """How far a probe has come. It is read only to build the result after a timeout or an error."""
 
-    has_connected: bool = False
-    """Whether any request of the probe has established its connection."""
-    stage: str = ""
-    """The step that the latest request has reached, for the output of a failure."""
-    redirect: str = ""
-    """A note for the output if the latest request followed a redirect."""
-    reader: ResponseReader | None = None
-    """The parser of the latest response. A TCP check has none."""
+    has_connected: bool = False  # Some request of the probe has established its connection.
+    stage: str = ""  # The step that the latest request has reached, for the output of a failure.
+    redirect: str = ""  # A note for the output if the latest request followed a redirect.
+    reader: ResponseReader | None = None  # Of the latest response. A TCP check has none.
 
     def describe(self, check: Check, failure: str) -> str:
         return f"{_title(check)}{self.redirect}: {failure} while {self.stage}."
@@ -179,10 +171,10 @@ class Probes:
 
 class TlsContexts:
     def __init__(self) -> None:
+        # By (skips verification, is for gRPC).
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
-        """The context for each pair of (skips verification, is for gRPC)."""
+        # Lets the probes that begin together share one loading of the system's certificates.
         self._creating = asyncio.Lock()
-        """Lets the probes that begin together share one loading of the system's certificates."""
 
     async def of(self, check: Check) -> ssl.SSLContext:
         key = (check.tls_skip_verify, check.kind == "grpc")

@@ -26,18 +26,13 @@ from waypost._base.protocol.health_checks import Check, CheckStatus
 from waypost._client.probes.probe_result import ProbeResult
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
-CONCURRENCY_MAX: Final = 32
-"""The maximum number of concurrent scripts. Each running script needs a process and a thread."""
-PRINTED_BYTES_MAX: Final = 1 << 20
-"""The maximum number of bytes to read from a script's output.
+CONCURRENCY_MAX: Final = 32  # Each running script needs a process and a thread.
+PRINTED_BYTES_MAX: Final = 1 << 20  # A script with endless output would keep the event loop busy.
 
-The limit prevents a script with endless output from keeping the event loop busy.
-"""
+# The wait for the output pipe to close is short, because the script's children may keep it open
+# indefinitely.
 LINGER_S: Final = 0.5
-"""How long to wait for a script's output pipe to close.
 
-The script's child processes may keep the pipe open indefinitely, so the timeout is short.
-"""
 _STATUSES: Final[dict[int, CheckStatus]] = {0: "passing", 1: "warning"}
 
 
@@ -123,8 +118,8 @@ class _Output(asyncio.Protocol):
     """Collects the tail of a script's output."""
 
     def __init__(self) -> None:
+        # Completes when the pipe has closed.
         self.is_over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Completes when the pipe has closed."""
         self._buffer = b""
         self._printed_bytes = 0
         self._pipe: asyncio.BaseTransport | None = None

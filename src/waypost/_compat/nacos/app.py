@@ -54,24 +54,22 @@ from waypost.errors import (
 
 _Route = Route[Callable[[NacosParameters], Awaitable[object]]]
 _LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
+# These paths have the response format of version 1 in every version.
 _WITHOUT_ENVELOPE: Final = (*_LOGINS, "/v2/ns/instance/beat")
-"""The paths that have the response format of version 1 in every version."""
-_BEAT_OK = 10_200
-_BEAT_UNKNOWN = 20_404
-"""The result codes of a heartbeat for a registered and for an unknown instance."""
+_BEAT_OK = 10_200  # The result code of a heartbeat for a registered instance.
+_BEAT_UNKNOWN = 20_404  # For an unknown one.
 _ERROR_CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
 _INSTANCE_NOT_FOUND = 21_003
 _SERVER_ERROR = 30_000
+
+# The statuses that differ from those of the other APIs. An unsupported path must not return 404,
+# which Nacos clients read as "the data does not exist".
 _STATUSES: Final[dict[type[WaypostError], int]] = {
     Unauthenticated: 403,
     NoConfig: 404,
     NotServed: 501,
     WrongMethod: 501,
 }
-"""The statuses that differ from those of the other APIs.
-
-An unsupported path must not return 404, which Nacos clients read as "the data does not exist".
-"""
 
 
 class LongArray:

@@ -23,11 +23,7 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, ServiceName
 
-POLL_MS: Final = 3_000
-"""The interval at which HTTP clients are asked to poll for changes.
-
-HTTP clients receive no push notifications, so the interval is short.
-"""
+POLL_MS: Final = 3_000  # HTTP clients receive no pushes, so they are asked to poll often.
 
 
 class CatalogView:
@@ -38,11 +34,11 @@ class CatalogView:
         a plain name and one with a hashed name, and a grant for the plain name must cover both.
         """
         self._reads = reads
+        # Includes the other sites. Without other sites, it is `reads` itself.
         self._across = reads.across_sites()
-        """A view that includes the other sites. Without other sites, it is ``reads`` itself."""
         self._wall_ms = wall_ms
+        # The lists that a subscription, a request or `_budget` still refers to.
         self._host_lists: WeakValueDictionary[object, HostList] = WeakValueDictionary()
-        """The lists that a subscription, a request or ``_budget`` still refers to."""
         self._budget = CacheBudget()
 
     def host_list(self, name: NacosName, principal: Principal | None) -> HostList:

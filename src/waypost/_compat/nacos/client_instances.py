@@ -48,16 +48,16 @@ class Standby:
     need to be registered again. The caller then gets the registration commands from ``take_due``.
     """
 
+    # Part of the watcher interface, like the `send_*` methods. This class has no buffer.
     is_slow = False
-    """Part of the watcher interface, like the ``send_*`` methods. This class has no buffer."""
 
     def __init__(self, reads: ReadView, on_change: Callable[[], None]) -> None:
         self._reads = reads
         self._on_change = on_change
         self._records: dict[InstanceId, Record] = {}
         self._stop_watch: dict[ServiceName, Callable[[], None]] = {}
+        # `on_change` has been called since the last `take_due`.
         self._is_notification_pending = False
-        """Whether ``on_change`` has been called since the last ``take_due``."""
 
     def add(self, record: Record) -> None:
         if len(self._records) < BATCH_MAX:
@@ -139,18 +139,12 @@ class WriteQueue:
     __slots__ = ("_all_completed", "offered_by", "offered_names", "offers", "waiting")
 
     def __init__(self) -> None:
+        # The first write is running. An empty deque would take 600 bytes per connection.
         self.waiting: list[Callable[[], Awaitable[None]]] = []
-        """The queued writes. The first entry is the write that is currently running.
-
-        A list is used instead of a deque, because an empty deque would take 600 bytes per
-        connection.
-        """
-        self.offers = 0
-        """The number of writes that were submitted to the log and have not completed."""
+        self.offers = 0  # The writes that were submitted to the log and have not completed.
+        # The service of each of those writes, by the id of its call.
         self.offered_names: dict[int, NacosName] = {}
-        """The service of each of those writes, by the id of its call."""
-        self.offered_by: dict[int, Principal | None] = {}
-        """The principal of each of those writes, by the id of its call."""
+        self.offered_by: dict[int, Principal | None] = {}  # Likewise, its principal.
         self._all_completed: asyncio.Event | None = None
 
     async def run(self) -> None:
@@ -197,8 +191,8 @@ class ClientInstances:
         self.lease_ms = lease_ms
         self.writes = WriteQueue()
         self._sessions: dict[Principal | None, SessionId] = {}
+        # The instances that other connections have taken over, or None until that first occurs.
         self._standby: Standby | None = None
-        """The instances that other connections have taken over, or None until that first occurs."""
 
     def require_grants(self, principal: Principal) -> None:
         """Raise ``Denied`` unless a principal's grants still cover the instances in its session."""

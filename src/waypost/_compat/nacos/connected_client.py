@@ -45,59 +45,43 @@ from waypost.model import Record
 
 log = logging.getLogger("waypost.api.nacos")
 
+# The buffered requests of one connection. It equals gRPC's default limit on a message.
 UNDELIVERED_BYTES_MAX: Final = 4 << 20
-"""The maximum number of buffered request bytes per connection.
 
-The default message size limit in gRPC has the same value.
-"""
+# Version 3.2 of nacos-sdk-python reconnects quickly, but only registers its instances again every
+# 30 s, so its lease must be longer than that.
 PYTHON_LEASE_MS: Final = 40_000
-"""The lease duration for Python clients.
 
-Version 3.2 of nacos-sdk-python reconnects quickly but only re-registers its instances every 30 s,
-so the lease must be longer than 30 s.
-"""
+# A new connection is closed unless it sends its setup request within this time, so that unused
+# connections do not accumulate.
 _SET_UP_NS: Final = 20_000_000_000
-"""The time within which a new connection must send its setup request.
 
-Connections that miss this deadline are closed, so that unused connections do not accumulate.
-"""
+# An idle client is pinged after this time, which leaves it 10 s to reply before _SILENT_NS.
 _PING_NS: Final = 20_000_000_000
-"""The idle time after which the server pings a client.
-
-The connection is closed after ``_SILENT_NS``, which leaves the client 10 s to reply.
-"""
+# An idle connection is closed after this time. A working client sends a health check every 5 s.
 _SILENT_NS: Final = 30_000_000_000
-"""The idle time after which a connection is closed.
 
-A working client sends a health check every 5 s, so it never reaches this timeout.
-"""
 _ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
 _REGISTERED: Final = success(InstanceRequest, type="registerInstance")
 _NAMING_READS: Final = (payloads.ServiceQueryRequest, payloads.SubscribeServiceRequest)
 _NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
+# A client may avoid these errors by reconnecting, possibly to another node.
 _NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
-"""The errors that a client may avoid by reconnecting, possibly to another node."""
 
 
 class _Ending(enum.Enum):
     """The way in which a connection has ended, which decides what happens to its instances."""
 
+    # The client has ended its stream or violated the protocol. The instances are removed now.
     CLOSED = enum.auto()
-    """The client has ended its stream or violated the protocol. The instances are removed now."""
+    # The connection has broken, and the client may still be running. The instances are marked as
+    # suspect, and are removed as soon as their port is known to be closed (see `sessions.leases`).
     BROKEN = enum.auto()
-    """The connection has broken, and the client may still be running.
-
-    The instances are marked as suspect, and are removed as soon as their port is known to be closed
-    (see ``sessions.leases``).
-    """
+    # This node has sent the client away, or has lost quorum. The instances remain for one lease
+    # period, in which the client can reconnect, possibly to another node, and register them again.
     FAILOVER = enum.auto()
-    """This node has sent the client away, or has lost quorum.
-
-    The instances remain for one lease period, in which the client can reconnect, possibly to
-    another node, and register them again.
-    """
 
 
 class ConnectedClient(GrpcConnection):
@@ -121,18 +105,15 @@ class ConnectedClient(GrpcConnection):
         self._node = clients.node
         self._id = f"nacos-{secrets.token_hex(8)}"
         self._set_up_by_ns = self.last_contact_ns + _SET_UP_NS
+        # Exists from the setup request until the disconnect.
         self._subscriber: Subscriber | None = None
-        """The client's subscriptions, which exist from the setup request until the disconnect."""
         self._logins: ConnectionLogins  # This is set by ``connection_made``.
         self._instances = ClientInstances(clients, self._id, LEASE_MS)
-        self._was_sent_away = False
-        """Whether the node has closed the connection and expects the client to reconnect."""
+        self._was_sent_away = False  # The node has closed the connection, and expects a reconnect.
+        # The connection has ended with an error. The node reads this for the leases.
         self.was_reset = False
-        """Whether the connection has ended with an error. The node reads this for the leases."""
-        self._deferred_calls = 0
-        """The number of deferred calls that are queued or running."""
-        self._undelivered_bytes = 0
-        """The size that was last passed to ``hold_undelivered``."""
+        self._deferred_calls = 0  # Queued or running.
+        self._undelivered_bytes = 0  # The size that was last passed to `hold_undelivered`.
 
     # Connection lifecycle
 

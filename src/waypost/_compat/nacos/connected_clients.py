@@ -19,13 +19,11 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import Unavailable
 
-NACOS: Final = "nacos"
-"""The protocol's name in limits, logs and the history."""
-_TICK_S: Final = 1.0
-"""The interval between checks for idle connections and unacknowledged pushes.
+NACOS: Final = "nacos"  # The protocol's name in limits, logs and the history.
 
-The timeouts involved are several seconds long, so checking once per second is precise enough.
-"""
+# How often to look for idle connections and unacknowledged pushes, whose timeouts are several
+# seconds long.
+_TICK_S: Final = 1.0
 
 
 class Client(SessionConnection, Protocol):

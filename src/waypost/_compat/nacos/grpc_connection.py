@@ -37,29 +37,24 @@ from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tl
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import ProtocolViolation, WaypostError
 
+# The socket reads that are processed before the responses are sent. In a larger batch, the first
+# request would wait longer.
 _BATCH_SIZE: Final = 64
-"""The number of socket reads to process before the responses are sent.
 
-With a larger batch, the first request in the batch would wait longer for its response.
-"""
-CHUNK_BYTES: Final = 16 << 10
-"""The number of bytes to parse in one step. They hold about a hundred small requests."""
+CHUNK_BYTES: Final = 16 << 10  # Parsed in one step. It holds about a hundred small requests.
 
 log = logging.getLogger("waypost.api.nacos")
 
-CALLS_MAX: Final = 128
-"""The limit on concurrent calls per connection. RFC 9113 recommends at least 100."""
+CALLS_MAX: Final = 128  # Concurrent, per connection. RFC 9113 recommends at least 100.
+
+# A client with more unsent output is slow. Its requests are not processed, so that the send buffer
+# does not keep growing.
 UNSENT_BYTES_MAX: Final = 256 << 10
-"""The number of unsent bytes above which a client is considered slow.
 
-The server stops processing requests from a slow client, so that the send buffer does not keep
-growing.
-"""
+# A larger request counts toward the client's memory limit until its response. Ordinary
+# registrations are smaller, so they avoid the cost of this accounting.
 _SMALL_BYTES: Final = 2_048
-"""The size above which a request counts toward the client's memory limit until its response.
 
-Ordinary registrations are smaller, so they avoid the cost of this accounting.
-"""
 _UNARY_PATH: Final = (b":path", b"/Request/request")
 _BIDI_PATH: Final = (b":path", b"/BiRequestStream/requestBiStream")
 _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -93,10 +88,9 @@ class Stages:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._scheduler = scheduler()
+        # The chunks that wait to be parsed, by account.
         self._received: dict[str, deque[tuple[Connection, bytes]]] = {}
-        """The chunks that wait to be parsed, by account."""
-        self._sending: dict[Connection, None] = {}
-        """The connections that may have output. The dict serves as an ordered set."""
+        self._sending: dict[Connection, None] = {}  # An ordered set of those that may have output.
 
     def receive(self, connection: Connection, account: str, data: bytes) -> None:
         """Queue a chunk of at most ``CHUNK_BYTES`` to be parsed and handled."""
@@ -165,23 +159,20 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self.is_closed = False
 
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
-        self._bidi_stream = 0
-        """The HTTP/2 stream id of the bidirectional stream, or 0 until the client opens it."""
+        self._bidi_stream = 0  # Its HTTP/2 stream id, or 0 until the client opens it.
+        # The stream ids of the calls that can still receive a message from the client.
         self._receiving_calls: set[int] = set()
-        """The HTTP/2 stream ids of the calls that can still receive a message from the client."""
+        # The bytes of incomplete or deferred messages, by call id.
         self._undelivered: dict[int, bytearray] = {}
-        """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_send_buffer_full = False
         self._queued_chunks = 0
+        # The scheduler account under which those chunks are queued. It changes only while no chunk
+        # is queued, so that the chunks stay in order.
         self._account = ""
-        """The scheduler account under which those chunks are queued.
-
-        It changes only while no chunk is queued, so that the chunks stay in order.
-        """
+        # True from the time that several chunks are queued until all of them have been parsed.
         self._has_parsing_backlog = False
-        """True from the time that several chunks are queued until all of them have been parsed."""
+        # The sizes of the large messages whose calls have no response yet, by call id.
         self._large_call_sizes: dict[int, int] = {}
-        """The sizes of the large messages whose calls have no response yet, by call id."""
         self.client_info: ClientInfo
 
     @abstractmethod

@@ -27,37 +27,25 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices, is_large
 from waypost.model import AT_SITE, Record, Revision, ServiceName
 
+# For all cached host lists. A client could otherwise exhaust the memory by requesting one service
+# under many spellings of its name.
 CACHE_BYTES_MAX: Final = 48 << 20
-"""The maximum total memory for cached host lists.
 
-Without a limit, a client could exhaust the memory by requesting one service under many different
-spellings of its name.
-"""
+# How often the lists of services without instances are dropped. A sweep visits every cached list,
+# so it should not run on every tick.
 SWEEP_MS: Final = 60_000
-"""How often the cached host lists of services without instances are dropped.
 
-A sweep visits every cached list, so it should not run on every tick.
-"""
-
+# gRPC clients receive pushes, so they are asked to poll only as a fallback for a missed one.
 _GRPC_POLL_MS: Final = 10_000
-"""The interval at which gRPC clients are asked to poll for changes.
 
-These clients receive push notifications, so polling is only a fallback for a missed push.
-"""
+# An encoded query response is reused for so long before its timestamp is updated. An unchanged list
+# is therefore encoded at most once per second.
 _RESTAMP_MS: Final = 1_000
-"""How long an encoded query response is reused before its timestamp is updated.
 
-An unchanged host list is therefore encoded at most once per second.
-"""
-_PAYLOADS_MAX: Final = 16
-"""The maximum number of cached payloads per host list.
-
-Each cluster filter needs a separate payload.
-"""
-_LIST_BYTES = 4_096
-"""The estimated memory overhead of a host list's Python objects, in bytes."""
+_PAYLOADS_MAX: Final = 16  # Cached per host list. Each cluster filter needs its own payload.
+_LIST_BYTES = 4_096  # The estimated overhead of a host list's Python objects.
+# The request ids with which clients acknowledge pushes.
 push_ids: Final = map(str, itertools.count(1))
-"""The source of the request ids with which clients acknowledge pushes."""
 
 
 class CachedList(Protocol):
@@ -98,14 +86,12 @@ class CacheBudget:
 
 
 class _CachedResponse(msgspec.Struct, frozen=True, gc=False):
-    period: int
-    """The wall-clock time of the encoding, divided by ``_RESTAMP_MS``."""
+    period: int  # The wall-clock time of the encoding, divided by _RESTAMP_MS.
     payload: bytes
 
 
 class _CachedPush(msgspec.Struct, frozen=True, gc=False):
-    timestamp_ms: int
-    """The list's timestamp, as the payload states it."""
+    timestamp_ms: int  # The list's timestamp, as the payload states it.
     payload: bytes
 
 
@@ -129,28 +115,24 @@ class HostList:
     ) -> None:
         self._wall_ms = wall_ms
         self.name = name
-        self.services = services
-        """The Waypost services that hold the hosts."""
+        self.services = services  # The Waypost services that hold the hosts.
         self.reads = reads
         self._budget = budget
+        # The list's lastRefTime. It never decreases, and grows with each change.
         self._timestamp_ms = 0
-        """The ``lastRefTime`` of the list. It never decreases, and grows with each change."""
         self._push_id = next(push_ids)
         self._preparing = asyncio.Lock()
+        # The position in this site's log that the hosts reflect, which subscriptions confirm. The
+        # snapshot uses the catalog's revision instead, which also counts changes at other sites.
         self.revision: Revision = 0
-        """The position in this site's log that the hosts reflect, which subscriptions confirm.
-
-        The snapshot uses the catalog's revision instead, which also counts changes at other sites.
-        """
         self.clear()
 
     def clear(self) -> None:
         """Drop all cached encodings. The next request rebuilds them."""
         self._snapshot = HostSnapshot()
+        # By (clusters, healthy_only).
         self._responses: dict[tuple[str, bool], _CachedResponse] = {}
-        """The encoded query responses, by ``(clusters, healthy_only)``."""
-        self._pushes: dict[str, _CachedPush] = {}
-        """The encoded pushes, by ``clusters``."""
+        self._pushes: dict[str, _CachedPush] = {}  # By clusters.
 
     @property
     def is_gone(self) -> bool:

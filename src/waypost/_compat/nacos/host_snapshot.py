@@ -31,20 +31,17 @@ from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps, batches
 from waypost.model import NACOS_NAME_KEY, Record, Role
 
-_HOST_BYTES = 300
-"""The estimated memory overhead of a host's Python objects, without its JSON."""
+_HOST_BYTES = 300  # The estimated overhead of a host's Python objects, without its JSON.
 
 
 class EncodedHost(msgspec.Struct, frozen=True, gc=False):
     """The JSON of a host, and the fields by which a query selects hosts."""
 
-    clusters: tuple[str, ...]
-    """The names of the Nacos clusters that this host belongs to."""
+    clusters: tuple[str, ...]  # The Nacos clusters that this host belongs to.
     healthy: bool
     json: bytes
     candidate: Candidate
-    is_listed: bool
-    """Whether the host is sent to a client that selects no clusters."""
+    is_listed: bool  # The host is sent to a client that selects no clusters.
 
 
 def encode_host(name: NacosName, record: Record, offer: Offer) -> EncodedHost | None:
@@ -95,17 +92,15 @@ class ServiceRows(NamedTuple):
     """The rows of some Waypost services, which may also hold the hosts of other Nacos services."""
 
     rows: list[Row]
-    wanted: NacosName
-    """The Nacos service whose hosts are selected from the rows."""
+    wanted: NacosName  # The Nacos service whose hosts are selected from the rows.
 
 
 class HostSnapshot(msgspec.Struct):
     """The encoded hosts of a service at one moment. The defaults mean that nothing is encoded."""
 
-    catalog_revision: int = -1
-    """The latest catalog revision at which this snapshot is known to be current."""
+    catalog_revision: int = -1  # The latest at which this snapshot is known to be current.
+    # Of each Waypost service from which the rows were read.
     service_revisions: list[int | None] = []
-    """The revision of each Waypost service from which the rows were read."""
     rule: RoutingRule | None = None
     hosts: list[EncodedHost] | None = None
     size_bytes: int = 0

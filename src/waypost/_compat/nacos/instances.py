@@ -47,12 +47,10 @@ from waypost.model import (
 from waypost.model._limits import WEIGHT_MAX
 
 DEFAULT_CLUSTER: Final = "DEFAULT"
-BEAT_MS: Final = 5_000
-"""Nacos's default heartbeat interval."""
+BEAT_MS: Final = 5_000  # Nacos's default heartbeat interval.
+# By default, Nacos marks a host unhealthy after so long without a heartbeat.
 LEASE_MS: Final = 15_000
-"""Nacos's default time without a heartbeat before a host is marked unhealthy."""
-DELETE_MS: Final = 30_000
-"""Nacos's default time without a heartbeat before a host is removed."""
+DELETE_MS: Final = 30_000  # After so long without one, it removes the host.
 _RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
 _READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
 
@@ -65,12 +63,8 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
     enabled: bool = True
     ephemeral: bool = True
     cluster_name: str | None = None
+    # Spring Cloud Alibaba, for example, sends null for an address that the machine does not have.
     metadata: dict[str, str | None] | None = None
-    """The instance metadata.
-
-    Values may be null. For example, Spring Cloud Alibaba sends null for an address that the machine
-    does not have.
-    """
     instance_id: str | None = None
     service_name: str | None = None
 

@@ -25,28 +25,21 @@ from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
 from waypost.errors import Overloaded
 
+# The lifetime of a login token, as reported to the client. It is short, because clients put the
+# token in URLs, which often end up in logs.
 LOGIN_S: Final = 600
-"""The lifetime of a login token, as reported to the client.
 
-Clients put the token in URLs, which often end up in logs, so the lifetime is short.
-"""
-_CLOCK_SKEW_S: Final = 60
-"""The time for which a login token stays valid after its reported lifetime.
-
-The margin allows for clock skew between nodes.
-"""
+_CLOCK_SKEW_S: Final = 60  # A token stays valid so much longer, because the nodes' clocks differ.
+# NAME.EXPIRY.SIGNATURE. The first group, NAME.EXPIRY, is the signed payload.
 _LOGIN_TOKEN: Final = re.compile(r"((.{1,256})\.([0-9]{1,12}))\.([0-9a-f]{32})")
-"""The format ``NAME.EXPIRY.SIGNATURE``. The first group, ``NAME.EXPIRY``, is the signed payload."""
-UNKNOWN_TOKEN_HASH: Final = b"?"
-"""A token hash that matches no identity."""
+UNKNOWN_TOKEN_HASH: Final = b"?"  # Matches no identity.
 
+# The access tokens that one connection may use. A client has one, until it is rotated. The
+# connection retains a principal for each, and checks all of them after each change of access.
 TOKENS_MAX: Final = 8
-"""The number of access tokens that one connection may use. A client has one, until it is rotated.
 
-The connection retains a principal for each, and checks all of them after each change of access.
-"""
+# Already expired, so that the next request is authenticated again.
 _NO_LOGIN: Final = ("", 0, None)
-"""A cached login that has already expired, so that the next request is authenticated again."""
 
 
 def login_token(node: Node, identity: str, token_hash: bytes) -> str:
@@ -133,14 +126,14 @@ class ConnectionLogins:
         self._node = clients.node
         self._tracker = clients.registry.connection_tracker
         self._own_entry = own_entry
+        # The entry of each identity that has sent a token, by name.
         self._identity_entries: dict[str, ClientInfo] = {}
-        """The entry of each identity that has sent a token, by name."""
+        # A request with another identity, or with none, has followed the first login.
         self._is_shared = False
-        """Whether a request with another identity, or with none, has followed the first login."""
+        # The latest verified login: (token, expiry in Unix milliseconds, principal).
         self._cached_login: tuple[str, int, Principal | None] = _NO_LOGIN
-        """The most recently verified login, as (token, expiry in Unix milliseconds, principal)."""
+        # The principals that have used this connection, by token hash.
         self.principals: dict[bytes | None, Principal | None] = {}
-        """The principals that have used this connection, keyed by token hash."""
 
     def principal_of(self, token: str, connection: Client) -> Principal | None:
         """Authenticate a request's token, and count the connection toward its principal.

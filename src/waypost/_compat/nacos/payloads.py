@@ -35,24 +35,22 @@ from waypost.errors import (
 
 # The protobuf field numbers in ``Payload``.
 _METADATA = 2
+
 _BODY = 3
 # The field numbers in ``Metadata``.
 _TYPE = 3
+
 _HEADERS = 7
 # The field numbers in a map entry. The body is an ``Any``, whose value also has the number 2.
 _KEY = 1
+
 _VALUE = 2
 
-_METADATA_BYTES_MAX: Final = 8_192
-"""The maximum size of a payload's metadata.
+_METADATA_BYTES_MAX: Final = 8_192  # Valid metadata only has a type name and a few headers.
 
-Valid metadata only contains a type name and a few headers.
-"""
+# Protobuf fields per message. Payloads are parsed before authentication, so the cost must be
+# bounded.
 _FIELDS_MAX: Final = 64
-"""The maximum number of protobuf fields per message.
-
-Payloads are parsed before the client is authenticated, so the cost of parsing must be bounded.
-"""
 
 
 class NoConfig(WaypostError):
@@ -227,8 +225,7 @@ class Header(msgspec.Struct, frozen=True, gc=False):
     """The message type and the credentials from a payload's metadata."""
 
     kind: type[Message]
-    token: str
-    """The login token, or an empty string."""
+    token: str  # The login token, or "".
 
     __repr__ = repr_without("token")
 

@@ -27,19 +27,14 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Overloaded
 
+# An unacknowledged push is resent after this time, which is Nacos's default request timeout.
 REPEAT_NS: Final = 3_000_000_000
-"""The time after which an unacknowledged push is resent.
-
-The default request timeout in Nacos has the same value.
-"""
+# A subscription's estimated memory for each byte of its names and filters.
 _BYTES_PER_NAME_BYTE: Final = 3
-"""The estimated memory that a subscription uses for each byte of its names and filters."""
-_GATHER_S: Final = 0.01
-"""The pause between batches of push messages.
 
-The first change is pushed immediately. Changes that occur during the pause are combined into the
-next batch.
-"""
+# The pause between batches of pushes. The first change is pushed immediately, and changes during
+# the pause are combined into the next batch.
+_GATHER_S: Final = 0.01
 
 
 class Pusher:
@@ -72,14 +67,11 @@ class PushSubscription(ABC):
 
     def __init__(self, client: Subscriber, principal: Principal | None, size: int) -> None:
         self.client = client
-        self.size = size
-        """The approximate number of bytes that the subscription's names and filters use."""
+        self.size = size  # The approximate bytes that its names and filters use.
         self.usage: Usage | None = identity_usage(principal)
         self.client_info = client.client_info_of(principal)
-        self.is_due = False
-        """Whether a change has occurred since the most recent push was built."""
-        self.is_dropped = False
-        """Whether the subscription has ended although its client may still be running."""
+        self.is_due = False  # Something has changed since the latest push was built.
+        self.is_dropped = False  # It has ended, although its client may still be running.
         self.push_id = ""
         self.pushed_ns = 0
 
@@ -119,8 +111,7 @@ class ServiceSubscription(PushSubscription):
     the registry delivers the events of a watch.
     """
 
-    is_slow = False
-    """The subscription is never slow, because an event only marks a push as due."""
+    is_slow = False  # An event only marks a push as due.
 
     def __init__(
         self, client: Subscriber, principal: Principal | None, hosts: HostList, clusters: str
@@ -218,8 +209,8 @@ class Subscriber:
         self.client_info_of = client_info_of
         self._connection = connection
         self._subscriptions: dict[Hashable, PushSubscription] = {}
+        # The subscriptions that have a push in flight, by the id of that push.
         self._unacknowledged: dict[str, PushSubscription] = {}
-        """The subscriptions that have a push in flight, by the id of that push."""
 
     def subscribe(self, key: Hashable, subscription: PushSubscription) -> None:
         self.unsubscribe(key)

@@ -13,11 +13,9 @@ from waypost._base.decoding import UNDECODABLE
 from waypost._base.net.http.grpc import CODES, OK, Status
 from waypost._base.net.http.stream import Head
 
-CONTENT_TYPE: Final = b"application/connect+"
-"""The start of the content types of streams."""
+CONTENT_TYPE: Final = b"application/connect+"  # The start of the content types of streams.
 TIMEOUT: Final = b"connect-timeout-ms"
-END_FLAG: Final = 0x02
-"""The flag of the frame that ends a response."""
+END_FLAG: Final = 0x02  # Marks the frame that ends a response.
 
 
 class _Error(msgspec.Struct):

@@ -15,8 +15,7 @@ from urllib.parse import quote, unquote
 from waypost._base.net.connection import BUFFER_BYTES
 from waypost._base.net.http.stream import Head, Header, StreamError
 
-CONTENT_TYPE: Final = b"application/grpc"
-"""The start of the content types of gRPC and gRPC-Web."""
+CONTENT_TYPE: Final = b"application/grpc"  # The start of the content types of gRPC and gRPC-Web.
 STATUS: Final = b"grpc-status"
 OK_TRAILER: Final = STATUS, b"0"
 TIMEOUT: Final = b"grpc-timeout"
@@ -26,30 +25,28 @@ CODES: Final = (
     "OUT_OF_RANGE", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS", "UNAUTHENTICATED",
 )  # fmt: skip
 _CODE_BY_NUMBER: Final = {b"%d" % number: name for number, name in enumerate(CODES)}
+# The gRPC code for each error code of an HTTP/2 reset. All others mean "INTERNAL".
 _CODE_BY_RESET: Final = {
     "CANCEL": "CANCELLED",
     "ENHANCE_YOUR_CALM": "RESOURCE_EXHAUSTED",
     "INADEQUATE_SECURITY": "PERMISSION_DENIED",
 }
-"""The gRPC code for each error code of an HTTP/2 reset. All others mean "INTERNAL"."""
+
 _UNITS_S: Final = {b"H": 3_600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _TIMEOUT_DIGITS: Final = 8
+# What grpc-message may contain without percent-encoding.
 _PRINTABLE: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
-"""The bytes that ``grpc-message`` may contain without percent-encoding."""
-PREFIX_BYTES: Final = 5
-"""The size of a frame's prefix, which has one byte of flags and four bytes of length."""
-TRAILERS_FLAG: Final = 0x80
-"""The flag of the frame that ends a response of gRPC-Web."""
+PREFIX_BYTES: Final = 5  # A frame begins with one byte of flags and four bytes of length.
+TRAILERS_FLAG: Final = 0x80  # Marks the frame that ends a response of gRPC-Web.
 _COMPRESSED_FLAG: Final = 0x01
+# A piece of base64 up to the end of its padding, which can be decoded on its own.
 _BASE64_RUN: Final = re.compile(rb"[^=]+=*")
-"""A piece of base64 up to the end of its padding, which can be decoded on its own."""
 
 
 class Status(NamedTuple):
     """The end of a call."""
 
-    code: str
-    """The name of the code, such as "NOT_FOUND"."""
+    code: str  # A name, such as "NOT_FOUND".
     message: str = ""
     trailers: Mapping[bytes, bytes] = {}
 
@@ -135,18 +132,13 @@ class LastFrame:
 
     def __init__(self, response: Head, flag: int) -> None:
         self.content = b""
-        self._flag = flag
-        """The flag that marks the last frame."""
+        self._flag = flag  # Marks the last frame.
         self._is_base64 = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
-        """Whether the body is encoded as base64."""
+        # True once the last frame has been read, or if the body cannot be read.
         self._is_done = response.by_name.get(b"content-encoding", b"identity") != b"identity"
-        """True once the last frame has been read, or if the body cannot be read."""
-        self._partial_base64 = b""
-        """The incomplete group of base64 characters at the end of the data so far."""
-        self._partial_frame: bytes = b""
-        """The bytes so far of an incomplete prefix, or of the incomplete last frame."""
-        self._bytes_to_skip = 0
-        """The number of bytes of an ordinary frame that have yet to arrive and be skipped."""
+        self._partial_base64 = b""  # An incomplete group of characters at the end of the data.
+        self._partial_frame: bytes = b""  # An incomplete prefix, or the incomplete last frame.
+        self._bytes_to_skip = 0  # The rest of an ordinary frame, which has yet to arrive.
 
     def read(self, data: bytes) -> None:
         """Scan the next part of the body, and set ``content`` once the last frame is complete."""

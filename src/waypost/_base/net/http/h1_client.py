@@ -32,8 +32,7 @@ class Http1Client(BatchedConnection):
         self.stream: _Stream | None = None
         self.reader = ResponseReader()
         self.received_s = monotonic()
-        self._parts = deque[Part[Http1Response]]()
-        """The input that has been parsed, and waits for ``deliver``."""
+        self._parts = deque[Part[Http1Response]]()  # Parsed input that waits for `deliver`.
 
     def open_stream(self) -> ClientStream:
         """Return the stream for a request. The connection must be new or reusable."""
@@ -165,14 +164,10 @@ class _Stream:
         self._connection = connection
         self.method = b""
         self._framing: Framing = "length"
-        self.response: Http1Response | None = None
-        """The head of the final response."""
-        self.body_sent_s = 0.0
-        """The time of the latest part of the body, or 0 if the body is empty so far."""
-        self.is_sent = False
-        """Whether the last part of the request has been written."""
-        self.is_received = False
-        """Whether the last part of the response has arrived."""
+        self.response: Http1Response | None = None  # The head of the final response.
+        self.body_sent_s = 0.0  # The time of the body's latest part, or 0 if it is empty so far.
+        self.is_sent = False  # The last part of the request has been written.
+        self.is_received = False  # The last part of the response has arrived.
         self.is_half_closed = False
 
     @property

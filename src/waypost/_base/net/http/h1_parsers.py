@@ -31,16 +31,16 @@ from waypost._base.net.http.h1_codec import (
 from waypost._base.net.http.request_parser import BaseRequestParser, MalformedRequest, ProxyRequest
 from waypost._base.net.http.stream import FIELDS_MAX, HEAD_BYTES_MAX, Head, Header, Part, without
 
+# The hop-by-hop headers and Host, which become attributes of a head or are dropped.
 _PER_HOP: Final = frozenset((
     b"connection", b"keep-alive", b"proxy-authorization", b"proxy-connection", b"te",
     b"transfer-encoding", b"upgrade", b"host",
 ))  # fmt: skip
-"""The hop-by-hop headers and ``Host``, which become attributes of a head or are dropped."""
 
+# Offers to change HTTP itself. After such an upgrade, all requests would go to one server.
 _HTTP_UPGRADES: Final = (b"h2", b"http/", b"tls")
-"""Offers to change HTTP itself. After such an upgrade, all requests would go to one server."""
+# The start of a request line. The group is its target, which may have non-ASCII bytes.
 _RAW_TARGET: Final = re.compile(rb"[A-Z]+ (/[!-~\x80-\xff]*) ")
-"""The start of a request line. The group is its target, which may have non-ASCII bytes."""
 
 
 class PartCollector[H: Head]:
@@ -63,19 +63,16 @@ class PartCollector[H: Head]:
         self.by_name: dict[bytes, bytes] = {}
         self.per_hop: dict[bytes, bytes] = {}
         self.is_in_body = False
-        self._head: H | None = None
-        """The head of the current message, until it is put into a part."""
+        self._head: H | None = None  # Of the current message, until it is put into a part.
+        # The data since the latest part. The list is never replaced, because of `on_body`.
         self._chunks: list[bytes] = []
-        """The data since the latest part. The list is never replaced, because of ``on_body``."""
+        # llhttp calls this for each chunk, so a method in Python would slow down small chunks.
         self.on_body = self._chunks.append
-        """llhttp calls this for each chunk, so a method in Python would slow down small chunks."""
         self._parts: list[Part[H]] = []
-        self._bytes_since_part = 0
-        """The total size of the reads since the latest one that produced a part."""
-        self.field_count = 0
-        """The number of headers or trailers so far, including the hop-by-hop ones."""
+        self._bytes_since_part = 0  # The size of the reads since the latest that produced a part.
+        self.field_count = 0  # The headers or trailers so far, including the hop-by-hop ones.
+        # The further values of repeated names, until `join_repeats`.
         self.repeats: dict[bytes, list[bytes]] = {}
-        """The further values of repeated names, until ``join_repeats``."""
 
     def on_header(self, name: bytes, value: bytes) -> None:
         key = name.lower()
@@ -204,10 +201,8 @@ class RequestReader(BaseRequestParser):
         super().__init__()  # This creates the parser, which looks up the callbacks above.
         self.error = ""
         self.rejected_method = b""
-        self._raw_target = b""
-        """The real target of the current request if llhttp was given "/" instead, or b""."""
-        self._has_pending_offer = False
-        """Whether a supported upgrade offer waits for its response."""
+        self._raw_target = b""  # The request's real target if llhttp was given "/" instead.
+        self._has_pending_offer = False  # A supported upgrade offer waits for its response.
         self.unparsed = b""
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
@@ -393,10 +388,9 @@ class ResponseReader:
         self.error = ""
         self._reason = b""
         self._is_lenient = is_lenient
-        self._has_switched = False
-        """Whether the status 101 has arrived, after which the input is no longer HTTP."""
+        self._has_switched = False  # After the status 101, the input is no longer HTTP.
+        # The method of each request without a response, and whether it offers an upgrade.
         self._unanswered = deque[tuple[bytes, bool]]()
-        """The method of each request without a response, and whether it offers an upgrade."""
 
     def expect(self, method: bytes, offers_upgrade: bool = False) -> None:
         """Announce a request. A response without one is an error."""

@@ -30,24 +30,20 @@ from waypost._base.net.http.stream import (
 )
 from waypost._base.net.tunnel import TunnelEnd
 
+# How soon after its request a client's end of input is a half-close, as from `nc -N`. TCP does not
+# show whether such a client still reads. A client that waits for longer before it closes has given
+# up.
 _HALF_CLOSE_S: Final = 0.1
-"""How soon after its request a client's end of input is a half-close, as from ``nc -N``.
 
-TCP does not show whether such a client still reads. A client that waits for longer before it closes
-has given up.
-"""
+# How long a half-closed client may wait for a response to start, in case it has left after all.
+# Linux keeps a connection that its program has closed for the same time.
 _HALF_CLOSED_S_MAX: Final = 60.0
-"""How long a half-closed client may wait for a response to start, in case it has left after all.
 
-Linux keeps a connection that its program has closed for the same time.
-"""
-HEAD_S_MAX: Final = 60
-"""How long a client may take to send the head of a request, as by default in nginx and Node."""
+HEAD_S_MAX: Final = 60  # The time for sending a request's head, as by default in nginx and Node.
+
+# How long unwanted input is discarded before the connection closes, as by default in nginx. Closing
+# at once would reset the connection, and the client could lose the response.
 _LINGER_S: Final = 5.0
-"""How long unwanted input is discarded before the connection closes, as by default in nginx.
-
-Closing at once would reset the connection, and the client could lose the response.
-"""
 
 
 class Http1Server(BatchedConnection):
@@ -73,18 +69,14 @@ class Http1Server(BatchedConnection):
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections)
         self.stream: _Stream | None = None
-        self.is_finished = False
-        """Whether the connection carries no more HTTP messages."""
+        self.is_finished = False  # The connection carries no more HTTP messages.
+        # It keeps the `error` of invalid input, and the `unparsed` input after an upgrade.
         self._reader = RequestReader()
-        """The parser. It keeps invalid input's ``error``, and an upgrade's ``unparsed`` input."""
-        self._parts = deque[Part[Http1Request]]()
-        """The input that waits for the end of the current stream."""
+        self._parts = deque[Part[Http1Request]]()  # Input that waits for the current stream's end.
         self._linger_timer: asyncio.TimerHandle | None = None
         self._half_close_timer: asyncio.TimerHandle | None = None
-        self._quiet_since_s = 0.0
-        """The time since which no input has arrived, and reading has not been paused or resumed."""
-        self._incomplete_head_s = 0
-        """The seconds for which the head of the next request has been incomplete."""
+        self._quiet_since_s = 0.0  # The latest input, or the latest pause or resumption of reading.
+        self._incomplete_head_s = 0  # How long the head of the next request has been incomplete.
 
     @abstractmethod
     def accept(self, stream: ServerStream) -> None:
@@ -320,16 +312,11 @@ class _Stream:
     def __init__(self, connection: Http1Server, request: Http1Request) -> None:
         self._connection = connection
         self.request = request
-        self.allows_next_request = request.keeps_alive
-        """Whether the connection stays open. The client's wish is overruled by some responses."""
-        self.framing: Framing | None = None
-        """The framing of the response, or None until the response starts."""
-        self.is_request_received = False
-        """Whether the last part of the request has been delivered."""
-        self.is_response_sent = False
-        """Whether the last part of the response has been written."""
-        self.wants_input = True
-        """False while the receiver has paused the request's body with ``set_reading``."""
+        self.allows_next_request = request.keeps_alive  # Some responses overrule the client's wish.
+        self.framing: Framing | None = None  # Of the response, or None until that starts.
+        self.is_request_received = False  # The last part of the request has been delivered.
+        self.is_response_sent = False  # The last part of the response has been written.
+        self.wants_input = True  # False while the receiver has paused the body with `set_reading`.
 
     @property
     def is_full(self) -> bool:

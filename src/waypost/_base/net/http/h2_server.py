@@ -25,8 +25,8 @@ from waypost._base.net.http.stream import (
     index_of,
 )
 
+# The hop-by-hop headers that nghttp2 allows, and Host.
 _PER_HOP: Final = frozenset((b"te", b"host", b"proxy-authorization"))
-"""The hop-by-hop headers that nghttp2 allows, and ``Host``."""
 
 
 class Http2Server(Http2Connection):
@@ -35,8 +35,8 @@ class Http2Server(Http2Connection):
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections, ngh2.Role.SERVER)
         self._is_going_away = False
+        # The ids of the streams whose response is complete, and whose request is unwanted.
         self._answered_early: list[int] = []
-        """The ids of the streams whose response is complete, and whose request is unwanted."""
 
     @abstractmethod
     def accept(self, stream: ServerStream) -> None:

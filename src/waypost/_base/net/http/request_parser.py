@@ -11,8 +11,8 @@ from typing import Final
 
 import httptools
 
+# The start of a request line. The group is the method, which can be any token (RFC 9110).
 _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
-"""The start of a request line. The group is the method, which can be any token (RFC 9110)."""
 
 
 class MalformedRequest(Exception):
@@ -36,11 +36,9 @@ class BaseRequestParser(ABC):
     def __init__(self) -> None:
         self._parser = httptools.HttpRequestParser(self)
         self._url = b""
-        self.unknown_method = b""
-        """The request's original method, if llhttp does not support it."""
+        self.unknown_method = b""  # The request's original method, if llhttp does not support it.
         self.is_in_request = False
-        self._parsed_count = 0
-        """The number of requests that llhttp has finished, which a subclass counts."""
+        self._parsed_count = 0  # The requests that llhttp has finished, which a subclass counts.
 
     def feed(self, data: bytes) -> bytes | None:
         """Parse input. Return the input to feed instead if llhttp needs it in another form.

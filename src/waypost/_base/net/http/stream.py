@@ -13,28 +13,25 @@ import msgspec
 
 from waypost._base.net.tunnel import TunnelEnd
 
+# Also for trailers. Go's server has this limit, and most have less.
 HEAD_BYTES_MAX: Final = 1 << 20
-"""The limit on a head or on trailers. Go's server has this limit, and most have less."""
-FIELDS_MAX: Final = 1_024
-"""The limit on the number of headers or trailers. Most servers allow about 100."""
+FIELDS_MAX: Final = 1_024  # Headers or trailers. Most servers allow about 100.
+# The first bytes from a client that speaks HTTP/2 (RFC 9113, section 3.4).
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""The first bytes from a client that speaks HTTP/2 (RFC 9113, section 3.4)."""
+# The header of the frame with which an HTTP/2 server begins (RFC 9113, sections 3.4 and 4.1).
 HTTP2_SETTINGS: Final = re.compile(rb"\x00..\x04\x00{5}", re.DOTALL)
-"""The header of the frame with which an HTTP/2 server begins (RFC 9113, sections 3.4 and 4.1)."""
+
 Header = tuple[bytes, bytes]
 
 
 class Head(msgspec.Struct, gc=False):
     """The start of a message. Change its headers only with ``set`` and ``remove``."""
 
-    headers: list[Header]
-    """The end-to-end headers, in their original order and case."""
+    headers: list[Header]  # The end-to-end headers, in their original order and case.
+    # The index of `headers` from `index_of`. A header that the Connection header names is
+    # hop-by-hop, and is missing from `headers`. It stays in this index, so that a client cannot
+    # hide a header from a check by naming it there.
     by_name: dict[bytes, bytes]
-    """The index of ``headers`` from ``index_of``.
-
-    A header that the ``Connection`` header names is hop-by-hop, and is missing from ``headers``.
-    It stays in this index, so that a client cannot hide a header from a check by naming it there.
-    """
 
     def set(self, name: bytes, value: bytes) -> None:
         """Replace all headers that have this name with one header at the end."""
@@ -52,21 +49,17 @@ class Head(msgspec.Struct, gc=False):
 class Request(Head, gc=False):
     method: bytes
     target: bytes
-    authority: bytes | None
-    """The ``Host``, or None if the request has none and its version of HTTP allows that."""
+    authority: bytes | None  # The Host, or None if there is none and the HTTP version allows that.
     has_body: bool = False
     accepts_trailers: bool = False
-    upgrade: bytes = b""
-    """The protocols to which the client offers to switch."""
+    upgrade: bytes = b""  # The protocols to which the client offers to switch.
 
 
 class Response(Head, gc=False):
     status: int
     reason: bytes = b""
-    ends_upload: bool = False
-    """Whether the server may not read the rest of an incomplete request."""
-    upgrade: bytes = b""
-    """The protocol to which the status 101 switches."""
+    ends_upload: bool = False  # The server may not read the rest of an incomplete request.
+    upgrade: bytes = b""  # The protocol to which the status 101 switches.
 
     @property
     def is_interim(self) -> bool:
@@ -84,8 +77,7 @@ _H_co = TypeVar("_H_co", bound=Head, covariant=True)
 class Part(msgspec.Struct, Generic[_H_co], frozen=True):  # noqa: UP046
     """The next part of a message. An interim response is a part that has only a head."""
 
-    head: _H_co | None = None
-    """The message's head, if this is its first part."""
+    head: _H_co | None = None  # Only in a message's first part.
     data: bytes = b""
     is_last: bool = False
     trailers: Sequence[Header] = ()
@@ -144,8 +136,7 @@ class Stream[Out: Head, In: Head](Protocol):
     stream may be taken over. The other methods do nothing after the end.
     """
 
-    receiver: Receiver[In]
-    """The code that gets a new stream sets this attribute first."""
+    receiver: Receiver[In]  # The code that gets a new stream sets this first.
 
     @property
     def is_full(self) -> bool:
@@ -175,10 +166,8 @@ class Stream[Out: Head, In: Head](Protocol):
         ...
 
 
-ServerStream = Stream[Response, Request]
-"""A stream that a client has opened."""
-ClientStream = Stream[Request, Response]
-"""A stream to a server."""
+ServerStream = Stream[Response, Request]  # A stream that a client has opened.
+ClientStream = Stream[Request, Response]  # A stream to a server.
 
 
 def index_of(headers: Iterable[Header]) -> dict[bytes, bytes]:

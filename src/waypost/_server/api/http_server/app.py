@@ -21,11 +21,9 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import CHUNK_BYTES, cooperatively, joined
 from waypost.errors import WaypostError
 
+# The largest body that is written at once. Encrypting it takes about one time slice of the
+# scheduler.
 BUFFERED_BYTES_MAX: Final = 1 << 20
-"""The size of the largest body that is written at once.
-
-Encrypting this much data takes about one time slice of the scheduler.
-"""
 
 log = logging.getLogger("waypost.api.http")
 
@@ -86,33 +84,26 @@ def response_of(parts: list[bytes], content_type: bytes, headers: Headers) -> Re
     return ChunkedResponse(parts, content_type, headers)
 
 
+# The result of `at_once`, which tries to handle a request without creating a task. A response is
+# sent immediately. With None, the request goes to its route's handler. With a future, the
+# connection waits for it, and calls `at_once` again with the future in `request.awaited`.
 AtOnce = BufferedResponse | asyncio.Future[None] | None
-"""The return type of ``at_once``, which tries to handle a request without creating a task.
 
-If the result is a response, the connection sends it immediately. If the result is None, the request
-goes to its route's handler. If the result is a future, the connection waits for the future and then
-calls ``at_once`` again with the future in ``request.awaited``.
-"""
+# Gets the request as its first argument, and the path parameters as keyword arguments.
 Handler = Callable[..., Awaitable[Response]]
-"""A request handler.
 
-It receives the request as its first argument and the path parameters as keyword arguments.
-"""
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 
 
 class HttpApi[Route: AnyRoute](ABC):
     """An API that routes requests to handlers and converts their errors to responses."""
 
-    name = "http"
-    """The protocol name that is recorded in the change history."""
-    has_login = False
-    """True if the protocol has its own login mechanism. See ``token_hashes_of``."""
+    name = "http"  # The protocol's name in the change history.
+    has_login = False  # The protocol has its own login mechanism. See `token_hashes_of`.
 
     def __init__(self, router: Router[Route], reads: ReadView) -> None:
         self.router = router
-        self.reads = reads
-        """The view through which this API's handlers must read all catalog data."""
+        self.reads = reads  # The handlers must read all catalog data through this view.
 
     @abstractmethod
     def filtered_for(self, reads: ReadView) -> Self:

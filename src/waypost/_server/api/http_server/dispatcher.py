@@ -43,16 +43,14 @@ from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost.errors import Unauthenticated, WaypostError
 
+# The start of the Accept header of a page load. Java's HTTP client also lists text/html first.
 _NAVIGATION: Final = "text/html,application/xhtml+xml"
-"""The start of the Accept header of a page load. Java's HTTP client also lists text/html first."""
 
-_HEALTH_PATHS: Final = ("/healthz", "/readyz")
-"""The paths of the liveness and readiness probes, which need no token."""
+_HEALTH_PATHS: Final = ("/healthz", "/readyz")  # They need no token.
+
+# The cache of APIs that are filtered for one identity is cleared at this size, so that memory use
+# does not grow with the number of identities.
 FILTERED_APIS_MAX: Final = 2_048
-"""The maximum number of cached API objects that are filtered for a specific identity.
-
-The cache is cleared when it is full, so memory use does not grow with the number of identities.
-"""
 
 _PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "via")
 
@@ -63,23 +61,18 @@ class _Access(msgspec.Struct, frozen=True):
     """The result of authenticating a request."""
 
     principal: Principal | None
-    grants: Grants | None
-    """The principal's grants at the time of authentication."""
-    account: str
-    """The name under which the scheduler shares out time to the request's work."""
+    grants: Grants | None  # As they were at the time of authentication.
+    account: str  # The name under which the scheduler shares out time to the request's work.
     namespace: str
-    api: AnyApi
-    """The API that serves the request, which is filtered if the grants require that."""
-    api_principal: Principal | None
-    """The copy of the principal with which a filtered ``api`` checks its reads, or else None."""
+    api: AnyApi  # Filtered if the grants require that.
+    api_principal: Principal | None  # The copy with which a filtered `api` checks its reads.
 
 
 class _FilteredApi(NamedTuple):
     """A filtered copy of an API, which all requests of one identity share."""
 
     api: AnyApi
-    principal: Principal
-    """The API's own copy of the principal, which does not belong to any one request."""
+    principal: Principal  # The API's own copy, which does not belong to any one request.
 
 
 class Proxies:
@@ -149,12 +142,11 @@ class ApiDispatcher:
         self.connection_tracker = registry.connection_tracker
 
         self._mode: AuthMode = "open"
-        self._access_version = 0
-        """A number that changes with the mode and with any identity."""
+        self._access_version = 0  # Changes with the mode and with any identity.
+        # By the identity's name and the unfiltered API.
         self._filtered: dict[tuple[str, AnyApi], _FilteredApi] = {}
-        """Filtered copies of the APIs, keyed by identity name and unfiltered API."""
+        # These requests are authorized again if an identity changes.
         self._in_progress: dict[Request, _Access] = {}
-        """The requests in progress, which are authorized again if an identity changes."""
 
     def account_of(self, token: str, address: str) -> str:
         """Return the name under which a request that is not yet authenticated is scheduled."""

@@ -33,8 +33,9 @@ from waypost.errors import (
     WaypostError,
 )
 
+# Marks an expired token. Most APIs have no field for Waypost's error code.
 ERROR_HEADER: Final = "x-waypost-error"
-"""The header that marks an expired token. Most APIs have no field for Waypost's error code."""
+
 _INTERNAL: Final = "An internal error occurred. See the server log for details."
 
 

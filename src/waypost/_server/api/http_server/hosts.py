@@ -33,29 +33,19 @@ if sys.platform != "linux":
 
 log = logging.getLogger("waypost.api.http")
 
+# Names under these domains cannot be registered publicly (RFC 6761, 6762 and 8375, and ICANN's 2024
+# resolution on "internal"). Kubernetes uses "svc" in short service names.
 PRIVATE_DOMAINS: Final = ("localhost", "local", "internal", "svc", "home.arpa", "test")
-"""Domains under which names cannot be registered publicly.
 
-The sources are RFC 6761, 6762 and 8375, and ICANN's 2024 resolution on ``internal``. Kubernetes
-uses ``svc`` in short service names.
-"""
+# A label that has a digit, "_" or "-", such as "1" or "shop_default".
 _PRIVATE_LABEL: Final = re.compile(r"[a-z]*[0-9_-][a-z0-9_-]*")
-"""Matches a label that has a digit, "_" or "-", such as "1" or "shop_default"."""
+# The ioctl that returns an interface's IPv4 address. See netdevice(7).
 _SIOCGIFADDR: Final = 0x8915
-"""The ioctl that returns an interface's IPv4 address. See netdevice(7)."""
+
 _IFREQ_BYTES: Final = 40
-_IFREQ_ADDRESS: Final = slice(20, 24)
-"""The position of the IPv4 address in the ioctl's ``struct ifreq``."""
-_CACHE_MAX: Final = 1_024
-"""The maximum number of Host header values whose check result is cached.
-
-Clients can send arbitrary values, so the cache must be bounded.
-"""
-_LOGGED_MAX: Final = 100
-"""The maximum number of distinct rejected host names to log.
-
-The limit prevents an attacker from flooding the log.
-"""
+_IFREQ_ADDRESS: Final = slice(20, 24)  # Where the ioctl's `struct ifreq` has that address.
+_CACHE_MAX: Final = 1_024  # Cached results of checks. Clients can send arbitrary Host headers.
+_LOGGED_MAX: Final = 100  # Distinct rejected hosts, so that an attacker cannot flood the log.
 
 
 class Hosts:
@@ -65,8 +55,7 @@ class Hosts:
         """Allow exactly the given ``names``, and every subdomain of ``domains``."""
         self._names = frozenset(map(_bare, names))
         self._suffixes = tuple(f".{domain}" for domain in (*PRIVATE_DOMAINS, *domains))
-        self._refused: set[str] = set()
-        """The rejected hosts that have been logged."""
+        self._refused: set[str] = set()  # The rejected hosts that have been logged.
         self._is_known = functools.lru_cache(_CACHE_MAX)(self._is_allowed)
 
     def check(self, headers: Mapping[str, str]) -> None:

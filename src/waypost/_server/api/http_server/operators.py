@@ -36,8 +36,7 @@ class OperatorServer:
         self._host = _ANY.get(host, host)
         self._server: asyncio.Server | None = None
         self._files: list[Path] = []
-        self.link_name = ""
-        """The name of the symlink that this node has created, or "" if it has none."""
+        self.link_name = ""  # The symlink that this node has created, or "" if it has none.
 
     async def start(self, data_dir: str, *, is_default: bool) -> None:
         """Start listening on the operator socket in ``data_dir``.

@@ -8,8 +8,8 @@ from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.unread import write_to_tls
 from waypost._server.runtime.scheduler import scheduler
 
+# The size of a TLS record. A larger write is sent at once, so that flow control sees it.
 _OUTBOX_BYTES_MAX: Final = 16 << 10
-"""The size of a TLS record. A larger write is sent at once, so that flow control sees it."""
 
 
 class Output:
@@ -39,16 +39,12 @@ class Output:
 
         self._outbox = b""
 
-        self.is_full = False
-        """True from ``pause`` until ``resume``, while the write buffer is full."""
+        self.is_full = False  # The write buffer is full, from `pause` until `resume`.
+        # Exists while `is_full`, and `resume` completes it.
         self._drained: asyncio.Future[None] | None = None
-        """The future that ``resume`` completes, which exists while ``is_full`` is true."""
+        # The client's limit identifies a body that it has yet to read by its `id`. This reference
+        # keeps Python from giving that `id` to another object.
         self._unread_body = b""
-        """The response body that the client has yet to read.
-
-        The client's limit identifies the body by its ``id``. This reference keeps Python from
-        giving that ``id`` to another object.
-        """
 
     def attach(self, transport: asyncio.Transport, client_info: ClientInfo) -> None:
         self._transport = transport

@@ -11,21 +11,18 @@ from typing import Final
 from waypost._server.api.http_server.request import RequestHead
 from waypost.model._limits import HEADER_FIELDS_MAX
 
+# The largest head that is cached. The heads of API clients are short, and the keys of a full table
+# take less than 2 MiB.
 REPEATED_BYTES_MAX: Final = 1_024
-"""The maximum size of a head that may be cached.
 
-The heads of API clients are short. With this limit, the keys of a full table take less than 2 MiB.
-"""
+# Clients can send any number of different requests, so a table is cleared at this size.
 _REPEATED_MAX: Final = 1_024
-"""The maximum number of entries in each table.
 
-Clients can send any number of different requests, so a table is cleared when it is full.
-"""
 _HEAD_END: Final = b"\r\n\r\n"
+# A request line that is valid, is short and needs no decoding.
 _match_line: Final = re.compile(
     rb"(GET|PUT|POST|DELETE) (/[A-Za-z0-9/._~:@-]{0,512})(?:\?([A-Za-z0-9=&._-]{1,128}))? HTTP/1\.1"
 ).fullmatch
-"""Matches a request line that is valid, is short and needs no decoding."""
 
 
 class RepeatedRequests:
@@ -36,10 +33,10 @@ class RepeatedRequests:
     """
 
     def __init__(self) -> None:
+        # The heads of requests without a body, by the whole request.
         self._by_request: dict[bytes, RequestHead] = {}
-        """The heads of requests without a body, keyed by the whole request."""
+        # A head and its Content-Length, by the bytes of its header lines.
         self._by_headers: dict[bytes, tuple[RequestHead, int]] = {}
-        """A head and its Content-Length, keyed by the bytes of its header lines."""
 
     def find(self, data: bytes) -> tuple[RequestHead, bytes] | None:
         """Return the head and the body if ``data`` is exactly one request with known headers."""

@@ -23,30 +23,25 @@ from waypost._server.runtime.scheduler import Priority
 from waypost.errors import Overloaded
 from waypost.model._limits import HEAD_BYTES_MAX, HEAD_TIMEOUT_S, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
+# How much is parsed in one step. One read can return 256 KB, which may be thousands of pipelined
+# requests or body chunks.
 CHUNK_BYTES: Final = 4_096
-"""The maximum number of bytes to parse in one step.
 
-One read can return 256 KB, which may be thousands of pipelined requests or body chunks.
-"""
-
+# This much of a request does not count toward the client's memory limit. Ordinary requests and
+# blocking queries are smaller.
 _UNCOUNTED_BYTES: Final = 4_096
-"""The part of a request's size that does not count toward the client's memory limit.
 
-Ordinary requests and blocking queries are smaller.
-"""
+# The approximate memory of a small request that waits for an earlier one.
 _QUEUED_BYTES: Final = 2_048
-"""The approximate memory that a small request uses while it waits for an earlier one."""
 
 _PERCENT: Final = ord("%")
 
+# An unfinished head is cut off at this size, which includes separators and slack.
 _UNFINISHED_HEAD_BYTES_MAX: Final = 3 * (URL_BYTES_MAX + HEAD_BYTES_MAX) // 2
-"""The size at which an unfinished head is cut off. It includes separators and slack."""
-LINGER_BYTES: Final = 2 << 20
-"""The maximum number of input bytes to discard while closing a connection.
 
-The value is twice the default body limit, so that a client whose body is slightly too large still
-receives the error response.
-"""
+# How much input is discarded while a connection closes. It is twice the default body limit, so that
+# a client whose body is slightly too large still receives the error response.
+LINGER_BYTES: Final = 2 << 20
 
 
 class Receiver(Protocol):
@@ -81,11 +76,9 @@ class RequestParser(BaseRequestParser):
         self.header_count = 0
         self._header_bytes = 0
         self._is_in_body = False
+        # The approximate size of the unfinished head, chunk header or trailers. The receiver adds
+        # to it, and the parser resets it.
         self.unfinished_bytes = 0
-        """The approximate size of the unfinished head, chunk header or trailers.
-
-        The receiver adds to it, and the parser resets it.
-        """
 
     def forget_head(self) -> None:
         """Free the part of a head that has been parsed."""
@@ -216,22 +209,19 @@ class RequestReader:
         self._repeated = repeated
         self._parser = RequestParser(self)
 
+        # The unparsed input after `requests`, in pieces of at most CHUNK_BYTES.
         self.chunks: deque[bytes] = deque()
-        """The unparsed input, in pieces of at most ``CHUNK_BYTES``. It follows ``requests``."""
         self.is_reading_paused = False
-        self.is_discarding = False
-        """True once the connection is closing. Input is then dropped instead of parsed."""
+        self.is_discarding = False  # The connection is closing, so input is dropped unparsed.
         self._linger_bytes_left = LINGER_BYTES
 
-        self.receiving: Request | None = None
-        """The last of the requests, while its body is still being received."""
+        self.receiving: Request | None = None  # The last request, while its body is still arriving.
+        # The input under which `head_received` caches the next head, or b"" to cache nothing.
         self._cache_key = b""
-        """The input under which ``head_received`` caches the next head, or b"" to cache nothing."""
         self._head_timer: asyncio.TimerHandle | None = None
         self._unfinished_head_bytes = 0
 
-        self.held_bytes = 0
-        """The size that currently counts toward the client's limit."""
+        self.held_bytes = 0  # What currently counts toward the client's limit.
 
     @property
     def is_in_request(self) -> bool:

@@ -16,12 +16,12 @@ import msgspec
 Header = tuple[bytes, bytes]
 Headers = list[Header]
 TEXT: Final = b"text/plain; charset=utf-8"
-ECHOED_BYTES_MAX: Final = 1_024
-"""The size at which a response header's value is cut off.
 
-Only a value that repeats part of the request can be this long.
-nginx treats a node as failed, for all of its clients, if the head of a response exceeds 4 KB.
-"""
+# A header's value is cut off at this size. Only a value that repeats part of the request can be so
+# long. nginx treats a node as failed, for all of its clients, if the head of a response exceeds 4
+# KB.
+ECHOED_BYTES_MAX: Final = 1_024
+
 _CONTROL_BYTES: Final = bytes([*range(0x20), 0x7F])
 _CONTROLS_TO_SPACES: Final = bytes.maketrans(_CONTROL_BYTES, b" " * len(_CONTROL_BYTES))
 _STATUS_PHRASES: Final = {status.value: status.phrase.encode() for status in HTTPStatus}

@@ -36,8 +36,8 @@ class PathRoutes[RouteT: AnyRoute]:
         self.methods: dict[str, RouteT] = {}
         self.names: list[str] = _PARAMETER.findall(path)
         _, _, last_segment = path.rpartition("/")
+        # The last segment of every path that matches, or None if that segment has a parameter.
         self.ending = None if "{" in last_segment else last_segment
-        """The last segment of every path that matches, or None if that segment has a parameter."""
 
     def pattern(self, patterns: Mapping[str, str]) -> str:
         """Return the regular expression for the path, with one group for each parameter."""
@@ -58,8 +58,8 @@ class _Matcher[RouteT: AnyRoute]:
 
     def __init__(self, resources: list[PathRoutes[RouteT]], patterns: Mapping[str, str]) -> None:
         self._pattern = "|".join(resource.pattern(patterns) for resource in resources)
+        # Each path's routes and the group of each parameter, by the last of those groups.
         self.by_last_group: dict[int, tuple[PathRoutes[RouteT], list[tuple[str, int]]]] = {}
-        """Each path's routes and the group of each parameter, by the last of those groups."""
         last_group = 0
         for resource in resources:
             groups = [(name, group) for group, name in enumerate(resource.names, last_group + 1)]

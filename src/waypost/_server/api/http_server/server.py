@@ -24,32 +24,18 @@ from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.api.http")
 
+# The TCP user timeout (RFC 5482): the kernel drops a connection whose client leaves data unread for
+# so long. It tolerates brief stalls, and eventually frees the buffers of a stuck client.
 UNREAD_MS: Final = 30_000
-"""How long a client may leave sent data unread before the kernel drops the connection.
 
-This is the TCP user timeout (RFC 5482). The value is long enough to tolerate brief stalls, and it
-ensures that the buffers of a stuck client are eventually freed.
-"""
+# How long a shutdown waits for responses in progress, so that it takes under one second in all.
 STOP_S: Final = 0.8
-"""The maximum time that shutdown waits for responses in progress.
-
-The value is chosen so that the whole shutdown takes less than one second.
-"""
+# Random ports to try. `suits` accepts most, so this only guards against an endless loop.
 _BIND_ATTEMPTS: Final = 50
-"""The maximum number of random ports to try when looking for a suitable port.
-
-The ``suits`` callback accepts most ports, so the limit only guards against an endless loop.
-"""
+# Extra connections per iteration. They take about 10 ms, and 32 iterations empty a full backlog.
 _ACCEPTED_AT_ONCE: Final = 128
-"""The number of extra connections that a server accepts per iteration.
-
-This takes about 10 ms, and empties a full backlog in 32 iterations.
-"""
+# How often a shutdown checks whether all connections have closed. A longer step would delay it.
 _STEP_S: Final = 0.005
-"""The interval at which shutdown checks whether all connections have closed.
-
-A short interval avoids delaying the shutdown.
-"""
 
 
 class HttpServer:
@@ -74,8 +60,7 @@ class HttpServer:
         self._port = port
         self._servers: list[asyncio.Server] = []
         self._tls_listeners: list[TlsListener] = []
-        self._is_accepting = False
-        """True while a call of ``_accept_backlog`` is scheduled."""
+        self._is_accepting = False  # A call of `_accept_backlog` is scheduled.
         self._connecting: set[asyncio.Task[None]] = set()
 
     async def start(self) -> tuple[str, int]:

@@ -7,20 +7,16 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qsl
 
-TOKEN_HEADER: Final = "x-consul-token"
-"""The header that every API accepts instead of ``Authorization``."""
+TOKEN_HEADER: Final = "x-consul-token"  # Every API accepts it instead of Authorization.
+
+# The console adds this header to its requests, and pages of other origins cannot send it. The proxy
+# of `waypost ui` sends the value "proxy". It forwards no cookie, so it cannot log in.
 CONSOLE_HEADER: Final = "x-waypost-console"
-"""The header that the console adds to its requests. Pages of other origins cannot send it.
 
-The proxy of ``waypost ui`` sends the value "proxy". It forwards no cookie, so it cannot log in.
-"""
-
+# The value of an Authorization header. The scheme is optional, because Prometheus 2.42 omits
+# "Bearer" for http_sd_configs even though its documentation lists "Bearer" as the default.
 _CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
-"""The pattern for the value of an Authorization header.
 
-The scheme is optional, because Prometheus 2.42 omits "Bearer" for ``http_sd_configs`` even though
-its documentation lists "Bearer" as the default.
-"""
 _TOKEN_LINE: Final = re.compile(
     rb"\n(authorization|%s): *([^\r]*)" % TOKEN_HEADER.encode(), re.IGNORECASE
 )

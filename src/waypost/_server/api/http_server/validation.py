@@ -24,21 +24,17 @@ from waypost._server.api.http_server.request import Request, RequestHead
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
+# Keeps a slow client from occupying a task indefinitely. A whole body of the maximum size still
+# arrives in time at 1 Mbit/s.
 BODY_TIMEOUT_S: Final = 10.0
-"""The timeout for receiving a complete request body.
 
-The timeout prevents a slow client from occupying a task indefinitely. A body of the maximum size
-still arrives in time at 1 Mbit/s.
-"""
-
+# These headers show that a request came from a proxy, a browser, a call by name or a probe. Calls
+# by name and probes go to the address and the Host that some client has registered, so they may
+# reach this node from its own machine on that client's behalf.
 _RELAYED: Final = frozenset(
     ("forwarded", "x-forwarded-for", "via", "origin", "waypost-service", PROBE_HEADER)
 )
-"""Headers that show that a request came from a proxy, a browser, a call by name or a probe.
 
-Calls by name and probes go to the address and the ``Host`` that some client has registered, so they
-may reach this node from its own machine on that client's behalf.
-"""
 _PERCENT: Final = ord("%")
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _NUMBER = re.compile(r"[0-9]{1,18}")
