@@ -8,6 +8,10 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 PACKAGE = ROOT / "src" / "waypost"
+MAPS = [
+    "ARCHITECTURE.md",
+    *(f"design/{name}.md" for name in ("recipes", "node", "programs", "deploy")),
+]
 VAGUE_MODULE_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "manager", "misc"}
 TEST_NAME_LENGTH_MAX = 80
 """A test that needs a longer name checks several behaviors, or belongs in a module of its own."""
@@ -109,18 +113,19 @@ def name_problems(name: str) -> Iterator[str]:
 
 
 def missing_paths() -> Iterator[str]:
-    """Yield the files and directories that the map or the recipes name but that do not exist."""
-    pages = "ARCHITECTURE.md", "design/recipes.md"
-    text = "".join((ROOT / page).read_text(encoding="utf-8") for page in pages)
+    """Yield the files and directories that the pages in ``MAPS`` name but that do not exist."""
+    text = "".join((ROOT / page).read_text(encoding="utf-8") for page in MAPS)
+    bases = ROOT, PACKAGE, PACKAGE / "_server", PACKAGE / "_apps/deploy"
     for path in re.findall(r"`([a-z_][a-z_/-]*(?:/|\.(?:pyi?|md|txt|c|h)))`", text):
-        if not any((base / path).exists() for base in (ROOT, PACKAGE, PACKAGE / "_server")):
+        if not any((base / path).exists() for base in bases):
             yield path
 
 
 def main() -> int:
     """Print every problem, and return 1 if there are any."""
     problems = [
-        f"ARCHITECTURE.md or design/recipes.md: {path} does not exist." for path in missing_paths()
+        f"{path} does not exist. Correct it in ARCHITECTURE.md or design/."
+        for path in missing_paths()
     ]
     for path in sorted(PACKAGE.rglob("*.py")):
         module = ast.parse(path.read_bytes())
